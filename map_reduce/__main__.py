@@ -1,4 +1,4 @@
-"""``python -m map_reduce``: the same as the command ``map-reduce``."""
+"""Entry point for ``python -m map_reduce``, which is equivalent to the ``map-reduce`` command."""
 
 import sys
 

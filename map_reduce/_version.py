@@ -1,4 +1,4 @@
-"""Says which code this is; pyproject.toml reads the library's version from here."""
+"""Identifies the library's version and build. pyproject.toml reads the version from this module."""
 
 import functools
 import os
@@ -7,7 +7,7 @@ import sys
 VERSION = "0.8.0"
 
 PYTHON = f"{sys.version_info[0]}.{sys.version_info[1]}"
-"""The minor version of Python, because bytecode can only be sent between equal minor versions."""
+"""Python's major and minor version. Bytecode is compatible only within one minor version."""
 
 _CODE_SUFFIXES = (".py", ".js", ".css", ".html")
 
@@ -16,10 +16,12 @@ _CODE_SUFFIXES = (".py", ".js", ".css", ".html")
 def digest_code() -> str:
     """Return a digest of the package's source files, as they were at the first call.
 
-    It tells builds of one version apart, and is equal for a clone and for all that is installed
-    from it. So it leaves out the compiled part, which differs between machines.
+    The digest distinguishes different builds of the same version. It is the same for a checkout and
+    for every installation made from that checkout, so it excludes the C extension, which differs
+    between machines.
     """
-    import hashlib  # most processes never ask
+    # Imported lazily, because most processes never need the digest.
+    import hashlib
 
     package = os.path.dirname(__file__)
     paths = [
@@ -37,7 +39,7 @@ def digest_code() -> str:
 
 
 def describe_build(version: str, code_digest: str) -> str:
-    """Return a text such as "0.4.0 (code 5d41402abc4b)". A node in a script has no digest."""
+    """Return a string such as "0.4.0 (code 5d41402abc4b)". An embedded node has no digest."""
     return f"{version} (code {code_digest})" if code_digest else version
 
 

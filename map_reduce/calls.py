@@ -1,6 +1,6 @@
-"""Describes calls that are slow, limited or can fail (``docs/reference/calls.md``).
+"""Concurrency limits, rate limits and retries for user functions (``docs/reference/calls.md``).
 
-Pickles of jobs name the classes of this module.
+Pickled jobs refer to these classes by name, so the classes must stay in this module.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Retry(msgspec.Struct, frozen=True):
         backoff_s: the delay before the first retry, in seconds. It doubles with each further retry,
             and varies randomly by up to 25%. If an exception has ``Retry-After`` or Gemini's
             ``retryDelay``, the delay is at least that long.
-        backoff_s_max: the maximum delay, even if an exception asks for a longer one.
+        backoff_s_max: the maximum delay, even if an exception requests a longer one.
 
     Raises:
         ConfigError: an argument is out of range.
@@ -83,7 +83,8 @@ class Retry(msgspec.Struct, frozen=True):
         """Return whether a call that raised this error should be retried."""
         on: Any = self.on
         if on is None:
-            from map_reduce.util.retry_after import is_lasting  # late: it imports ``email``
+            # Imported lazily, because that module imports ``email``.
+            from map_reduce.util.retry_after import is_lasting
 
             return isinstance(error, Exception) and not is_lasting(error)
         return isinstance(error, on) if _are_error_types(on) else bool(on(error))
@@ -95,17 +96,19 @@ def _are_error_types(value: object) -> bool:
 
 
 class CallPolicy(msgspec.Struct, frozen=True):
-    """How a function is called, for a whole job.
+    """The job-wide limits, retries and cache settings for calls of a user function.
 
     Attributes:
-        concurrency: the most calls in flight; 0: one at a time in each worker.
-        rate_per_s: the most calls that begin in a second; 0: no limit.
-        version: stands for the function's code in the cache.
-        dedupe: whether equal items are called once.
-        is_dry: whether results only come from the cache, for an estimate.
-        calls_max: the most calls that begin in a run; None: no limit.
-        calls_spent: how many of these earlier jobs of the run have used.
-        per_item: whether a batch has one result for each item, which belongs to that item alone.
+        concurrency: the maximum number of calls in flight. With 0, each worker makes one call at a
+            time.
+        rate_per_s: the maximum number of calls started per second, or 0 for no limit.
+        version: a string that replaces the function's code in cache keys.
+        dedupe: whether equal items share a single call.
+        is_dry: whether this is a dry run for an estimate, which only reads results from the cache.
+        calls_max: the maximum number of calls per run, or None for no limit.
+        calls_spent: the number of calls that the run's earlier jobs have used out of ``calls_max``.
+        per_item: whether a call on a batch returns one result per item, each of which depends only
+            on its own item.
     """
 
     concurrency: int = 0
@@ -128,10 +131,10 @@ def choose_policy(
     dedupe: object = False,
     calls_max: object = None,
 ) -> CallPolicy | None:
-    """Return the policy for a user's arguments; None if the function is simply called.
+    """Build a call policy from the user's arguments, or return None if the function needs none.
 
     Raises:
-        ConfigError: an argument is wrong; the message names it.
+        ConfigError: an argument is invalid; the message names it.
     """
     if concurrency is None and is_async(function):
         concurrency = ASYNC_CONCURRENCY
@@ -152,7 +155,7 @@ def choose_policy(
 
 
 def is_async(function: object) -> bool:
-    """Whether this is an ``async def`` function, or an object or partial that calls one."""
+    """Return whether ``function`` is an ``async def``, or an object or partial that calls one."""
     while isinstance(function, partial):
         function = function.func
     candidates = (function, getattr(type(function), "__call__", None))  # noqa: B004
@@ -163,7 +166,11 @@ def is_async(function: object) -> bool:
 
 
 def parse_rate(rate: object) -> float:
-    """Return the calls a second of a rate such as "600/min"; 0 for None. Raises ConfigError."""
+    """Convert a rate such as "600/min" to calls per second. None gives 0, meaning no limit.
+
+    Raises:
+        ConfigError: the rate is invalid.
+    """
     if rate is None:
         return 0.0
     if isinstance(rate, str) and (match := _RATE.fullmatch(rate.strip().lower())):

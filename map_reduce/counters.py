@@ -21,21 +21,21 @@ nothing. To see what a function counts, for example in a test:
 >>> counted
 {'words': 3, 'lines without a count': 1}
 
-**The origin** of a record costs nothing for jobs that do not ask: nothing is stored for each
-record, and a call looks up the current one.
+**The origin** of a record is its file and position. It is looked up on demand rather than stored
+with each record, so jobs that do not use it pay nothing.
 
 >>> def link(line_number, line):
 ...     return [(line, origin().file)]
 
-**Functions for whole tasks** (:class:`PerTask`) start anew for each task, and have a hook for its
-end. A program in the style of Hadoop can add up values in memory and return them at the end of a
-task, or pass the task's lines to a command. A function of one record cannot do that.
-``map_reduce/mrjob`` runs such programs with these classes as map and reduce functions.
+**Per-task functions** (:class:`PerTask`) are set up afresh for each task, and have a hook that runs
+at its end. A Hadoop-style program can accumulate values in memory and emit them at the end of a
+task, or pipe the task's lines to a command, which a per-record function cannot do.
+``map_reduce/mrjob`` runs such programs by using these classes as map and reduce functions.
 
-The scheduler decides how records and keys are divided into tasks, so the result can differ from
-that of a sequential run if it depends on this division.
+The scheduler decides how records and keys are divided into tasks. A result that depends on this
+division can therefore differ from the result of a sequential run.
 
-Pickles of jobs name the functions and classes of this module, so they all stay in it.
+Pickled jobs refer to these functions and classes by name, so they must stay in this module.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ NAME_CHARACTERS_MAX = 100
 
 
 STRAY_QUOTES = "parts of CSV files with stray quotes"
-"""The counter of the places at which readers of CSV warn."""
+"""Name of the counter that CSV readers increment whenever they warn about stray quotes."""
 
 
 _counts: AttemptLocal[dict[str, int]] = AttemptLocal(
@@ -67,7 +67,7 @@ _counts: AttemptLocal[dict[str, int]] = AttemptLocal(
 
 
 class Counter:
-    """A counter with a name. Counters with the same name share one total."""
+    """A named counter. Counters with the same name share one total."""
 
     __slots__ = ("name",)
 
@@ -78,7 +78,7 @@ class Counter:
         return f"counter({self.name!r})"
 
     def add(self, amount: int = 1) -> None:
-        """Add ``amount``, which can be negative.
+        """Add ``amount`` to the counter. The amount can be negative.
 
         Raises:
             CounterError: the amount is not an integer, the job has too many counters, or the count
@@ -127,7 +127,7 @@ def counter(name: str) -> Counter:
 
 
 def _too_many_counters(name: str) -> CounterError:
-    """Return the error for ``name`` being one counter too many."""
+    """Return the error to raise when the counter ``name`` would exceed the limit on counters."""
     return CounterError(
         f"{counter(name)!r} is one counter too many: a job can have at most {COUNTERS_MAX} "
         "counters. To count many different things, return (thing, 1) pairs from map, and sum them "
@@ -136,7 +136,7 @@ def _too_many_counters(name: str) -> CounterError:
 
 
 def counting() -> AbstractContextManager[dict[str, int]]:
-    """Collect the counts inside the block, from this thread and the threads that it has started."""
+    """Return a context manager that collects counts from this thread and threads that it starts."""
     return _counts.bind({})
 
 
@@ -154,7 +154,7 @@ class Origin(NamedTuple):
 
 
 OriginSource = Callable[[], Origin | None]
-"""Returns the origin of the record that is being mapped; None if there is none."""
+"""A function that returns the origin of the record being mapped, or None if there is no record."""
 
 
 _NO_ORIGIN = Origin("", 0)
@@ -180,7 +180,7 @@ def origin() -> Origin:
 
     Raises:
         UserCodeError: no record is being mapped, as in ``reduce``, or the caller is a thread
-            started by user code and this process is mapping several records at once.
+            started by user code and this process is mapping several records concurrently.
     """
     with _origin_sources.lock:
         source = _origin_sources.find()
@@ -196,26 +196,27 @@ def origin() -> Origin:
 
 
 def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSource]:
-    """Let :func:`origin` ask ``source``, in this thread and the threads that it has started."""
+    """Make :func:`origin` use ``source``, in this thread and the threads that it starts."""
     return _origin_sources.bind(source)
 
 
 def serve_call(counts: dict[str, int], source: OriginSource) -> None:
-    """Give the current context counts and an origin of its own, for a concurrent call."""
+    """Give a concurrent call its own counters and origin by binding them to the current context."""
     _counts.of_call.set(counts)
     _origin_sources.of_call.set(source)
 
 
 class TaskFunction(NamedTuple):
-    """A map or reduce function that was set up for a single task.
+    """A map or reduce function that has been set up for a single task.
 
     Attributes:
-        call: called like map or reduce, for each record or key.
-        end: called once, after the last record or key; returns the remaining pairs of map, or the
-            remaining keys of reduce with their results, which follow the task's other results. Not
-            called after a failure.
-        stream: if not None, a faster way than ``call`` to map many records. It gets iterators of
-            the keys and the records, and takes a record only after the pairs of the one before.
+        call: called for each record or key, like a map or reduce function.
+        end: called once after the last record or key, unless the task has failed. It returns the
+            remaining pairs (map) or the remaining keys with their results (reduce), which are
+            appended to the task's output.
+        stream: an optional, faster alternative to ``call`` for mapping many records. It receives
+            iterators over the keys and the records, and reads a record only after it has yielded
+            the pairs of the previous one.
     """
 
     call: Callable[[Any, Any], Any]
@@ -224,40 +225,41 @@ class TaskFunction(NamedTuple):
 
 
 class PerTask:
-    """A map or reduce function for whole tasks. The job's other function must not be a ready-made
-    one.
+    """Base class for a map or reduce function that has per-task setup and teardown.
+
+    The job's other function must not be a built-in map or reducer.
 
     Attributes:
-        alone: for a reduce function: whether a single task gets all keys.
+        alone: whether a single task receives all keys. Applies only to reduce functions.
     """
 
     alone = False
 
     def prepare(self, folder: Path) -> None:
-        """Prepare for an attempt; called before each one.
+        """Run any setup that is needed before each attempt.
 
         Args:
-            folder: a folder of this process, deleted after it. If attempts share a process, each
-                gets its own folder.
+            folder: a temporary folder for this process, which is deleted after the process exits.
+                If attempts share a process, each gets its own folder.
         """
 
     def begin(self) -> TaskFunction:
-        """Return the function for the next task. The previous task can have ended early."""
+        """Return the function for the next task. The previous task may not have run to its end."""
         raise NotImplementedError
 
     def __call__(self, key: Any, value: Any) -> Iterator[Any]:
-        """Map a record as a task of its own."""
+        """Map a single record as if it were a whole task."""
         function = self.begin()
         yield from function.call(key, value)
         yield from function.end()
 
 
 class PlainSum(PerTask):
-    """A function of the user that returns ``sum(values)`` and does nothing else.
+    """Wraps a user's function that does nothing but return ``sum(values)``.
 
-    The client recognises it, and a map task can add ints up for it as they come
-    (``execution/map/collectors/sums.py``). Unlike ``reducers.sum``, it rounds floats as Python's
-    ``sum`` does.
+    The client detects such functions, so that a map task can sum integers incrementally
+    (``execution/map/collectors/sums.py``). Unlike ``reducers.sum``, the function rounds floats in
+    the same way as Python's ``sum``.
     """
 
     def __init__(self, function: Callable[[Any, Any], Any]) -> None:
@@ -267,10 +269,10 @@ class PlainSum(PerTask):
         return self.function(key, values)
 
     def begin(self) -> TaskFunction:
-        """Return the function itself."""
+        """Return the wrapped function, which needs no per-task setup."""
         return TaskFunction(self.function, no_final_pairs)
 
 
 def no_final_pairs() -> Iterable[tuple[Any, Any]]:
-    """Return no pairs: the ``end`` of a function that keeps nothing for the end of its task."""
+    """Return no pairs. This is the ``end`` hook of a function that buffers no output."""
     return ()

@@ -5,7 +5,7 @@
     │   ├── MapError                   raised in map; names file and record
     │   ├── ReduceError                raised in reduce; names the key
     │   ├── CombineError               raised in combine; names the key
-    │   ├── BadPairError               map gave something that is not (key, value) pairs
+    │   ├── BadPairError               map returned something other than (key, value) pairs
     │   ├── BadKeyError                an unusable key
     │   ├── BadRecordsError            more bad records than allowed
     │   ├── CounterError               a counter's name or amount, or too many counters
@@ -17,30 +17,30 @@
     │   ├── InputUnreadableError       a directory, no permission, a broken archive
     │   │   └── CredentialsError           a store's credentials are missing, wrong or expired
     │   ├── InputChangedError          the file was written to while the job read it
-    │   ├── InputEncodingError         bytes that are not text in the named encoding
+    │   ├── InputEncodingError         bytes that are invalid in the given encoding
     │   └── InputTypeError             neither items, nor a mapping, nor files
-    ├── OutputError                the place or the format for saved results
+    ├── OutputError                the destination or format of saved results
     ├── ConfigError                a setting, a flag or an address
-    │   └── PortTakenError             another process listens there
+    │   └── PortTakenError             the address is already in use
     ├── JobError                   the job, but not your code
     │   ├── CallLimitError             a step needs more calls than its calls_max
     │   ├── JobCancelledError
     │   ├── JobLostError               no node knows the job any more
     │   └── JobTimeoutError            the wait for results timed out; the job keeps running
     └── ClusterError               another node, or the ring
-        ├── NoNodeError                no node answers at the given address
-        ├── Unreachable                no answer in time: the request may have been carried out
-        │   ├── NotListening               no process listens there: it was not carried out
+        ├── NoNodeError                no node responds at the given address
+        ├── Unreachable                no response in time; the request may have been executed
+        │   ├── NotListening               no process listens there; the request was not executed
         │   ├── NotTrusted                 one end could not prove that it belongs to the cluster
-        │   └── Undecided                  a record has perhaps changed: read it before you retry
-        ├── Refused                    the node refused the request, and said why
+        │   └── Undecided                  a record may have changed; read it before you retry
+        ├── Refused                    the node rejected the request, and gave a reason
         ├── ProtocolError              the node sent bytes that the protocol does not allow
         ├── BlockMissingError          no live node holds a copy of a block
         └── BlockCorruptError          bytes that do not match their digest
 
     MapReduceWarning               the run continues, but its result may not be what you intended
 
-Internal code raises exactly one of these, and the client passes it on. An exception from user code
+Internal code raises exactly one of these, and the client propagates it. An exception from user code
 gets a class that inherits from both the library's type and the original type, so that
 ``except MapError`` and ``except ZeroDivisionError`` both catch it (see :func:`with_type_of`).
 
@@ -60,7 +60,7 @@ from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any, TypeVar
 
 OF_PYTHON = 1 << 9
-"""Py_TPFLAGS_HEAPTYPE: the flag of a class that is written in Python, not built in."""
+"""CPython's Py_TPFLAGS_HEAPTYPE flag, which distinguishes Python classes from built-in types."""
 
 _PLAIN_DATA = (str, int, float, bool, type(None), tuple, list, dict)
 
@@ -70,26 +70,31 @@ class MapReduceError(Exception):
 
 
 class UserCodeError(MapReduceError):
-    """User code failed. ``original`` is its exception, if it could be sent back."""
+    """User code failed. ``original`` is the user's exception, if the worker could send it back."""
 
     original: BaseException | None = None
 
     def _render_traceback_(self) -> list[str]:
-        """Return the text for IPython, with two lines for each frame that the message lacks."""
-        import copy  # late: a script loads this module before it starts its workers
+        """Format the traceback for IPython, with two lines per frame not already in the message."""
+        # Imported lazily, because a script imports this module before it starts its workers.
+        import copy
         import traceback
 
         shell = sys.modules["IPython"].get_ipython()
-        if shell is None:  # a shell that a program has made for itself is not registered
+        # A shell that a program has created itself is not registered with IPython.
+        if shell is None:
             return traceback.format_exception(self)
-        if shell.InteractiveTB.mode != "Context":  # the user has chosen another with %xmode
+        # Respect a traceback mode that the user has selected with %xmode.
+        if shell.InteractiveTB.mode != "Context":
             return [*shell.InteractiveTB.structured_traceback(type(self), self, self.__traceback__)]
+        # Skip the first frame, which belongs to IPython.
         frames = [
             frame
-            for frame in traceback.extract_tb(self.__traceback__)[1:]  # the first is IPython's
+            for frame in traceback.extract_tb(self.__traceback__)[1:]
             if f"line {frame.lineno}, in {frame.name}" not in str(self)
         ]
-        # The shell's own formatter would keep the error alive, with the variables of its frames.
+        # Use a copy, because the shell's formatter would keep the error and its frames' variables
+        # alive.
         formatter = copy.copy(shell.SyntaxTB)
         return ["".join(formatter.structured_traceback(type(self), self, frames))]
 
@@ -147,7 +152,10 @@ class InputUnreadableError(InputError):
 
 
 class CredentialsError(InputUnreadableError):
-    """The credentials for a store are missing, wrong or expired. No file is skipped for that."""
+    """The credentials for a remote store are missing, wrong or expired.
+
+    This error fails the run even if unreadable files are otherwise skipped.
+    """
 
 
 class InputChangedError(InputError):
@@ -178,7 +186,7 @@ class PortTakenError(ConfigError):
 
 
 class JobError(MapReduceError):
-    """A job ended without results, but not because of user code."""
+    """A job finished without results, for a reason other than an error in user code."""
 
 
 class CallLimitError(JobError):
@@ -193,7 +201,7 @@ class JobCancelledError(JobError):
 
 
 class JobLostError(JobError):
-    """No node knows the job any more."""
+    """The job is no longer known to any node."""
 
 
 class JobTimeoutError(JobError):
@@ -205,20 +213,21 @@ class ClusterError(MapReduceError):
 
 
 class NoNodeError(ClusterError):
-    """No node answers at the address."""
+    """No node responds at the given address."""
 
     untrusted = False
-    """Whether a node is running there, but the credentials or the versions do not match."""
+    """Whether a node is running at the address, but its credentials or version do not match ours.
+    """
 
     other_protocol = 0
-    """The protocol number of the node at that address if it differs from ours, or else 0."""
+    """The node's protocol version if it differs from ours, otherwise 0."""
 
     ssh_problems = ""
-    """Why no SSH tunnel to the nodes could be opened, if that was tried."""
+    """The reason why opening an SSH tunnel to the nodes failed, or "" if none was attempted."""
 
 
 class Unreachable(ClusterError):
-    """A node did not reply in time. The request may or may not have been carried out."""
+    """A node did not respond in time. The request may or may not have been executed."""
 
     connected = False
     """Whether the node accepted the connection, which means that it is up but busy or frozen."""
@@ -227,11 +236,12 @@ class Unreachable(ClusterError):
     """Whether the connection was still open when the request timed out."""
 
     other_protocol = 0
-    """The node's protocol number if it reported a different one from ours, or else 0."""
+    """The protocol version that the node reported if it differs from ours, otherwise 0."""
 
 
 class NotListening(Unreachable):
-    """The connection was refused: no process listens at the address. Nothing was carried out."""
+    """The connection was refused because nothing listens at the address. No request was
+    executed."""
 
 
 class NotTrusted(Unreachable):
@@ -242,11 +252,11 @@ class NotTrusted(Unreachable):
 
 
 class Undecided(Unreachable):
-    """A change was sent to a record's members, but it is unknown whether it takes effect."""
+    """An update was sent to a DHT record's replicas, but it is unknown whether it takes effect."""
 
 
 class Refused(ClusterError):
-    """The node answered that it will not carry out the request."""
+    """The node rejected the request."""
 
 
 class ProtocolError(ClusterError):
@@ -262,32 +272,36 @@ class BlockCorruptError(ClusterError):
 
 
 class MapReduceWarning(UserWarning):
-    """Something was skipped, or is probably a mistake. The message says what to change."""
+    """Warns of skipped data or a likely mistake. The message says what to change."""
 
 
 def is_missing_package(error: InputError) -> bool:
-    """Whether input cannot be read only because a package is not installed."""
+    """Return whether the input is unreadable only because a package is not installed."""
     return isinstance(error.__cause__ or error.__context__, ImportError)
 
 
 def blames_no_file(error: InputError) -> bool:
-    """Whether an error ends even a run that skips unreadable files."""
+    """Return whether the error is not caused by any particular file.
+
+    Such an error fails the run even if unreadable files are otherwise skipped.
+    """
     return isinstance(error, CredentialsError) or is_missing_package(error)
 
 
 def shortened(text: str, length_max: int = 60) -> str:
-    """Return ``text``, cut to at most ``length_max`` characters, for quotes in messages."""
+    """Truncate ``text`` to at most ``length_max`` characters, for quoting in a message."""
     return text if len(text) <= length_max else text[: length_max - 1] + "…"
 
 
 def with_article(name: str) -> str:
-    """Return the name of a type after "a" or "an", as in "an int" and "a UUID"."""
+    """Prefix a type name with "a" or "an", as in "an int" and "a UUID"."""
     return f"{'an' if name.lower().startswith((*'aeio', 'nd')) else 'a'} {name}"
 
 
 def did_you_mean(given: str, known: Iterable[str]) -> str:
     """Return `` (did you mean 'sum'?)`` if one of the ``known`` words is similar, else ""."""
-    import difflib  # only needed after a typing error
+    # Imported lazily, because it is needed only after a typo.
+    import difflib
 
     by_letters = {word.casefold(): word for word in known}
     matches = difflib.get_close_matches(given.casefold(), by_letters, 1)
@@ -295,25 +309,29 @@ def did_you_mean(given: str, known: Iterable[str]) -> str:
 
 
 def shown(value: Any, length_max: int = 60, *, calls_repr: bool = True) -> str:
-    """Return the start of a value's repr: quick for large values, and safe if ``__repr__``
-    fails. Without ``calls_repr``, objects other than plain data and paths show only their type."""
+    """Return a truncated repr of a value, for use in messages.
+
+    This is fast for large values, and safe if ``__repr__`` raises. If ``calls_repr`` is false,
+    objects other than plain data and paths are shown only by their type.
+    """
     if type(value) in (str, bytes):
         return repr(value[:length_max]) + ("…" if len(value) > length_max else "")
     try:
         return shortened(_Repr(length_max, calls_repr).repr(value), length_max)
-    except Exception:  # noqa: BLE001  also for an int with too many digits
+    except Exception:  # noqa: BLE001  even the repr of an int fails if it has too many digits
         return f"<a value of type {type(value).__qualname__}>"
 
 
 class _Repr(reprlib.Repr):
-    """Reads only as many items of a container as it shows."""
+    """A ``reprlib.Repr`` that reads only as many items of a container as it displays."""
 
     def __init__(self, length_max: int, calls_repr: bool) -> None:
         super().__init__()
         self._calls_repr = calls_repr
         self.maxlist = self.maxtuple = self.maxset = self.maxfrozenset = self.maxdict = 10
         self.maxstring = self.maxother = self.maxlong = length_max
-        self._left = length_max  # values to read: each takes at least one character
+        # Each value takes at least one character, so at most this many values need to be read.
+        self._left = length_max
 
     def repr1(self, x: Any, level: int) -> str:
         self._left -= 1
@@ -322,12 +340,14 @@ class _Repr(reprlib.Repr):
         kind = type(x)
         if not (self._calls_repr or kind in _PLAIN_DATA or kind.__module__.startswith("pathlib")):
             return f"<{kind.__name__}>"
-        if isinstance(x, list) and type(x).__name__.endswith("Values"):  # read from disk
+        # List subclasses named "...Values" read their items from disk, so avoid their full repr.
+        if isinstance(x, list) and type(x).__name__.endswith("Values"):
             return self.repr_list(x, level)
         return super().repr1(x, level)
 
     def repr_dict(self, x: dict[Any, Any], level: int) -> str:
-        head = dict(itertools.islice(x.items(), self.maxdict + 1))  # without sorting all
+        # Pass only the first items, because the base class would sort all of them.
+        head = dict(itertools.islice(x.items(), self.maxdict + 1))
         return super().repr_dict(head, level)
 
     def repr_set(self, x: set[Any], level: int) -> str:
@@ -341,24 +361,29 @@ Culprit = TypeVar("Culprit", bound=UserCodeError)
 
 
 def with_type_of(kind: type[Culprit], message: str, original: BaseException | None) -> Culprit:
-    """Return a ``kind`` that can also be caught as the type of the user's ``original`` exception,
-    and has its attributes: ``except CalledProcessError as error: error.returncode``.
+    """Create an error of class ``kind`` that is also an instance of the user's exception type.
 
-    If Python does not allow a class that is both, the nearest possible base class of ``original``
-    is used; if there is none, the result is a plain ``kind``. ``original`` is kept as attribute and
-    as ``__cause__``.
+    The error also has the attributes of ``original``, so that
+    ``except CalledProcessError as error: error.returncode`` works.
+
+    If Python does not allow a class to inherit from both types, the nearest compatible base class
+    of ``original`` is used. If there is none, the result is a plain ``kind``. The user's exception
+    is stored as ``original`` and as ``__cause__``.
     """
     if original is None:
         return kind(message)
     error = _with_both_types(kind, message, original) or kind(message)
     for name in ("original", "__cause__"):
-        object.__setattr__(error, name, original)  # works for a frozen dataclass, too
+        # Unlike setattr(), this also works if the exception is a frozen dataclass.
+        object.__setattr__(error, name, original)
     return error
 
 
 def without_stop_iteration(error: UserCodeError) -> UserCodeError:
-    """Return a plain copy of an error that is a StopIteration too. Python would turn that into a
-    RuntimeError when it leaves a generator or a coroutine."""
+    """Return a copy of the error that does not inherit from StopIteration.
+
+    Python converts a StopIteration to a RuntimeError when it leaves a generator or a coroutine.
+    """
     plain: UserCodeError = type(error).__mro__[1](str(error))
     plain.original = error.original
     return plain
@@ -372,8 +397,10 @@ def _with_both_types(kind: type[Culprit], message: str, original: BaseException)
         return _again, (kind, message, type(original), original.args, attributes_of(original))
 
     members = {"__module__": kind.__module__, "__str__": text, "__reduce__": reduced}
-    if isinstance(original, SyntaxError):  # Python shows its ``msg`` and its notes, not its text
-        members["__notes__"] = message.splitlines()[1:2]  # the step and the item
+    # Python displays a SyntaxError's ``msg`` and notes instead of its str(). Add the line of the
+    # message that names the step and the item as a note.
+    if isinstance(original, SyntaxError):
+        members["__notes__"] = message.splitlines()[1:2]
     for user_type in type(original).__mro__:
         if issubclass(kind, user_type):
             return None
@@ -382,7 +409,7 @@ def _with_both_types(kind: type[Culprit], message: str, original: BaseException)
                 kind.__name__, (kind, user_type), members | _forwarding_properties(user_type)
             )
             error: Culprit = made(both, original.args)
-        except Exception:  # noqa: BLE001, S112  a user's class can forbid it, with any exception
+        except Exception:  # noqa: BLE001, S112  a user's class can raise anything when subclassed
             continue
         vars(error).update(getattr(original, "__dict__", {}))
         return error
@@ -396,27 +423,30 @@ def _again(
     arguments: tuple[Any, ...],
     attributes: dict[str, Any],
 ) -> Culprit:
-    """Make the exception again when it is unpickled."""
+    """Recreate an exception from :func:`with_type_of` during unpickling."""
     original = made(user_type, arguments)
     give_attributes(original, attributes)
     return with_type_of(kind, message, original)
 
 
 def _forwarding_properties(kind: type) -> dict[str, property]:
-    """Return properties for attributes that are not in the exception's ``__dict__``, such as
-    ``errno``; they are those of the original."""
+    """Return properties that forward slot attributes, such as ``errno``, to the original error.
+
+    These attributes are not in ``__dict__``, so copying that would miss them.
+    """
 
     def field(name: str) -> property:
+        # The setter is needed because IPython assigns to ``filename``.
         return property(
             lambda self: getattr(self.original, name),
-            lambda self, value: setattr(self.original, name, value),  # IPython sets ``filename``
+            lambda self, value: setattr(self.original, name, value),
         )
 
     return {name: field(name) for name in slots_of(kind)}
 
 
 def slots_of(kind: type) -> list[str]:
-    """Return the names of the attributes of an exception class that are not in ``__dict__``."""
+    """Return the names of an exception class's attributes that are stored outside ``__dict__``."""
     fields = (MemberDescriptorType, GetSetDescriptorType)
     return [
         name
@@ -428,10 +458,13 @@ def slots_of(kind: type) -> list[str]:
 
 
 def made(kind: Any, arguments: tuple[Any, ...]) -> Any:
-    """Make an exception of this class with these ``args``, without calling the user's ``__init__``,
-    which may need other arguments."""
+    """Create an exception with the given ``args`` without calling the class's ``__init__``.
+
+    A user's ``__init__`` can require different arguments from those in ``args``.
+    """
     base = kind
-    while base.__flags__ & OF_PYTHON:  # up to the built-in class that makes its objects
+    # Find the built-in base class that allocates the instances.
+    while base.__flags__ & OF_PYTHON:
         base = base.__base__
     error = base.__new__(kind, *arguments)
     object.__setattr__(error, "args", arguments)
@@ -439,7 +472,7 @@ def made(kind: Any, arguments: tuple[Any, ...]) -> Any:
 
 
 def attributes_of(error: BaseException) -> dict[str, Any]:
-    """Return all attributes besides ``args``, by name."""
+    """Return a dict of all the exception's attributes except ``args``."""
     attributes = dict(vars(error))
     for name in slots_of(type(error)):
         if hasattr(error, name):
@@ -448,10 +481,14 @@ def attributes_of(error: BaseException) -> dict[str, Any]:
 
 
 def give_attributes(error: BaseException, attributes: dict[str, Any]) -> None:
-    """Set the attributes of an exception from :func:`made`."""
+    """Set the attributes of an exception that was created by :func:`made`."""
     for name, value in attributes.items():
-        with suppress(AttributeError):  # not getattr: a __getattr__ can need missing attributes
+        # Skip unchanged attributes, because an OSError displays a file name that was explicitly set
+        # to None. Avoid getattr(), because a __getattr__ may need attributes that are not yet set.
+        with suppress(AttributeError):
             if object.__getattribute__(error, name) is value:
-                continue  # OSError would show a file name that was set to None
-        with suppress(AttributeError, TypeError):  # read-only: set from the arguments
-            object.__setattr__(error, name, value)  # works for a frozen dataclass, too
+                continue
+        # Read-only attributes were already set from the arguments. Unlike setattr(), this also
+        # works for a frozen dataclass.
+        with suppress(AttributeError, TypeError):
+            object.__setattr__(error, name, value)

@@ -1,6 +1,7 @@
 """Classes that describe input files.
 
-A script can import this module before its workers start, so it keeps its own imports small.
+A script may import this module before its workers start, so the module imports as little as
+possible.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
     import typing_extensions
     from typing_extensions import TypedDict, Unpack
 
-    # The types of the two arguments of map. Their defaults make a bare ``Files`` fit all kinds.
+    # The types of map's two arguments. They default to Any, so that an unparameterized ``Files``
+    # matches every file class.
     _Key = typing_extensions.TypeVar("_Key", default=Any)
     _Record = typing_extensions.TypeVar("_Record", default=Any)
 
@@ -64,7 +66,7 @@ _SEPARATOR = r"[\0-\x09\x0b\x0c\x0e-\x7f]|\n([^\r\n]*\n)"
 
 
 class _RedactedPaths(tuple[str, ...]):
-    """Paths whose ``repr`` has no passwords or signatures."""
+    """A tuple of paths whose ``repr`` hides passwords and URL signatures."""
 
     def __repr__(self) -> str:
         return repr(tuple(redact_argument(os.fsdecode(path)) for path in self))
@@ -98,7 +100,8 @@ class Files(Generic[_Key, _Record]):
     storage_options: Mapping[str, Any] | None = field(default=None, repr=False, hash=False)
     members: str | None = field(default=None, repr=False)
     partitions: tuple[tuple[str, type], ...] | None = field(default=None, repr=False)
-    _found_format = ""  # set where the library has chosen this class
+    # The name of the detected format, if the library chose this class instead of the user.
+    _found_format = ""
 
     def __init__(
         self: Files[int, str],
@@ -128,7 +131,7 @@ class Files(Generic[_Key, _Record]):
         object.__setattr__(self, "members", members)
 
     def __repr__(self) -> str:
-        """Fields with ``repr=False`` are shown if they are set, but credentials never are."""
+        """Include ``repr=False`` fields only if they are set, and never include credentials."""
         values = {
             one.name: getattr(self, one.name)
             for one in fields(self)
@@ -142,11 +145,14 @@ class Files(Generic[_Key, _Record]):
         return f"{type(self).__qualname__}({arguments})"
 
     def _rows(self) -> dict[str, Any]:
-        """What the records are: fields of ``Rows``, in ``messages/splits.py``."""
+        """Return the record format, as keyword arguments for ``Rows`` (``messages/splits.py``)."""
         return {}
 
     def _set_partitions(self, partitions: Mapping[str, type] | None) -> None:
-        """Only what is given becomes an attribute, since these count for the cache's keys."""
+        """Validate ``partitions``, and store it only if it was given.
+
+        Instance attributes are part of cache keys, so a default must not become an attribute.
+        """
         if partitions is None:
             return
         if not isinstance(partitions, Mapping) or not all(
@@ -316,8 +322,8 @@ class Csv(Files[int, _Record]):
                 "partitions= adds columns to those of the files, so the files' columns need "
                 "names, and columns= must keep at least one of them"
             )
-        # Only what is given becomes an attribute, since these count for the cache's key of code
-        # that uses this object.
+        # Set only the options that were given, because instance attributes are part of the cache
+        # key of any code that uses this object.
         for name in filter(cells.get, cells):
             if header is False:
                 raise ConfigError(
@@ -359,7 +365,8 @@ def _check_types(types: Any) -> tuple[tuple[str, Any], ...] | str:
                     f"the type of {name!r} cannot be 'infer', which applies only to all remaining "
                     "columns, as in {'zip': str, '*': 'infer'}"
                 )
-        elif not callable(kind) or hasattr(kind, "__origin__"):  # such as Optional[int]
+        # Generic aliases such as Optional[int] have an __origin__, and cannot parse a cell.
+        elif not callable(kind) or hasattr(kind, "__origin__"):
             raise ConfigError(
                 f"the type of {name!r} must be int, float, Decimal, bool, date, datetime or str "
                 f"(without quotes), or a parsing function, got {kind!r}"
@@ -539,7 +546,7 @@ class Excel(Files[int, dict[str, Any]]):
         object.__setattr__(self, "skip_lines", skip_lines)
 
     def _rows(self) -> dict[str, Any]:
-        # No name of a sheet contains a slash.
+        # Sheet names cannot contain a slash, so a leading slash marks a sheet index.
         part = f"/{self.sheet}" if isinstance(self.sheet, int) else self.sheet or ""
         skip = -1 if self.skip_lines is None else self.skip_lines
         return {"kind": "workbook", "part": part, "columns": self.header, "skip": skip}
@@ -547,7 +554,7 @@ class Excel(Files[int, dict[str, Any]]):
 
 @dataclass(frozen=True, init=False, repr=False)
 class TableOfAnyKind(Files[int, Any]):
-    """CSV or JSON in a pipe, whose kind is recognised while it is read."""
+    """CSV or JSON input from a pipe, whose format is detected while it is being read."""
 
     def _rows(self) -> dict[str, Any]:
         return {"kind": "detected"}
@@ -618,7 +625,7 @@ class TextRecords(Files[int, str]):
 
 
 def _pattern(begin: object) -> str:
-    """Return the pattern as text, with its flags."""
+    """Validate the ``begin`` pattern, and return it as a string with inline flags."""
     try:
         compiled = re.compile(begin)  # type: ignore[call-overload]
         if not isinstance(compiled.pattern, str):
@@ -702,7 +709,9 @@ class WholeFiles(Files[str, _Record]):
             storage_options=storage_options,
         )
         object.__setattr__(self, "binary", bool(binary))
-        if binary and unpack:  # set only if given, since attributes count for the cache's keys
+        # Set the attribute only if it is needed, because instance attributes are part of cache
+        # keys.
+        if binary and unpack:
             object.__setattr__(self, "unpack", True)
 
     def _rows(self) -> dict[str, Any]:
@@ -763,4 +772,4 @@ INPUT_FORMATS: dict[str, Callable[..., Files]] = {
     "text": WholeFiles,
     "bytes": WholeFiles,
 }
-"""The classes by the names that ``map-reduce run`` has for them."""
+"""The file class for each input format name that ``map-reduce run`` accepts."""

@@ -1,4 +1,4 @@
-"""The description of a job, as a user writes it."""
+"""The public classes that describe a job and its options."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ __all__ = ["Cache", "Job", "MapFunction", "Options", "ReduceFunction", "Skip"]
 __all__ += files.__all__
 
 MapFunction = Callable[[Any, Any], Any]
-"""``map(key, value)`` -> list of, or generator of, (key, value) pairs."""
+"""A function ``map(key, value)`` that returns or yields (key, value) pairs."""
 
 ReduceFunction = Callable[[Any, list[Any]], Any]
-"""``reduce(key, values)`` -> the key's result. Values are in the order of a sequential run."""
+"""A function ``reduce(key, values)`` that returns the key's result.
+
+The values are in the same order as in a sequential run.
+"""
 
 TIMEOUT_S_MIN = 0.1
 TIMEOUT_S_MAX = 7 * 86400.0
@@ -78,7 +81,11 @@ class Skip(msgspec.Struct, frozen=True):
 
     @staticmethod
     def parse(text: str) -> Skip | None:
-        """Parse "fail" (None), "skip", "skip:10" or "skip:1%". Raises ConfigError for others."""
+        """Parse "skip", "skip:10" or "skip:1%", or return None for "fail".
+
+        Raises:
+            ConfigError: the string has any other form.
+        """
         if text == "fail":
             return None
         if text == "skip":
@@ -147,8 +154,11 @@ class Cache(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _KeywordOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options that have no position. Stored pickles of a user's subclass of :class:`Options`
-    have its own fields right after ``calls_max``."""
+    """The keyword-only fields of :class:`Options`.
+
+    They are in a separate base class because stored pickles of a user's :class:`Options` subclass
+    have the subclass's fields directly after ``calls_max``.
+    """
 
     divide_by_time: bool = False
     separate_items: bool | None = None
@@ -178,7 +188,7 @@ class Options(_KeywordOptions, frozen=True):
             that limit applies.
         backups: whether to start a second copy of a slow task on another node. Defaults to the
             cluster's ``MR_BACKUPS``.
-        priority: the job's share of the slots relative to other jobs, from 0.01 to 100. A job with
+        priority: the job's weight when jobs compete for slots, from 0.01 to 100. A job with
             priority 2 gets twice as many slots as one with the default priority of 1.
         result_ttl_s: the number of seconds to keep results after the job ends. Defaults to each
             node's ``MR_RESULT_TTL``. If neither is set, results are kept for a week, or for an hour
@@ -196,7 +206,7 @@ class Options(_KeywordOptions, frozen=True):
             each worker holds a large model, for example (``docs/reference/workers-and-gpus.md``).
         gpus_per_worker: the number of GPUs reserved for each worker process. The job runs only on
             nodes that have enough GPUs.
-        on_package_mismatch: what to do if a node lacks a package that the job uses, or has a
+        on_package_mismatch: what to do if a node is missing a package that the job uses, or has a
             different version: "warn" (the default), "fail" before anything runs, or "ignore". A job
             is rejected if it definitely needs a package that no node has
             (``docs/reference/what-workers-see.md``).
@@ -313,7 +323,7 @@ class Options(_KeywordOptions, frozen=True):
 
 
 def check_options(options: object) -> Options:
-    """Return the options of a job. Raises ConfigError if they are something else."""
+    """Return ``options`` unchanged, or raise ConfigError if it is not an :class:`Options`."""
     if not isinstance(options, Options):
         raise ConfigError(
             f"options must be a map_reduce.Options, got {shown(options)}; "
@@ -323,10 +333,11 @@ def check_options(options: object) -> Options:
 
 
 def check_combiner(reduce: object, combine: object) -> None:
-    """Raise FunctionError if ``combine`` is a ready-made reducer that cannot serve ``reduce``."""
+    """Raise FunctionError if ``combine`` is a built-in reducer incompatible with ``reduce``."""
     if combine is None or combine is reduce:
         return
-    from map_reduce.reducers import Reducer  # late: few jobs have such a combiner
+    # Imported lazily, because few jobs have a separate combiner.
+    from map_reduce.reducers import Reducer
 
     if isinstance(combine, Reducer) and not combine.plain:
         raise FunctionError(
@@ -337,7 +348,7 @@ def check_combiner(reduce: object, combine: object) -> None:
 
 
 def _options_advice(options: object) -> str:
-    """Return advice on what to write instead."""
+    """Return a hint on how to turn an invalid ``options`` argument into an :class:`Options`."""
     names = Options.__struct_fields__
     if isinstance(options, dict) and options.keys() <= set(names):
         inside = ", ".join(f"{name}={shown(value)}" for name, value in options.items())
@@ -359,7 +370,7 @@ class Job(msgspec.Struct, frozen=True):
             :mod:`map_reduce.reducers`, which need no combiner, or a dict of reducers, which gives
             each key a dict of results under the same names.
         combine: called as ``combine(key, values)`` on part of a key's values, in order, any number
-            of times. Its result replaces them, so less data moves. It must not change what
+            of times. Its result replaces them, so less data is shuffled. It must not change what
             ``reduce`` returns.
         name: the name to show in status and progress displays.
         options: the job's settings.
@@ -395,7 +406,8 @@ class Job(msgspec.Struct, frozen=True):
         if type(self.sort) is not bool:
             raise ConfigError(f"sort must be True or False, got {self.sort!r}")
         if isinstance(self.reduce, Mapping):
-            from map_reduce.reducers import as_reducer  # late: few jobs have a dict of reducers
+            # Imported lazily, because few jobs use a dict of reducers.
+            from map_reduce.reducers import as_reducer
 
             reducer = as_reducer(self.reduce)
             combine: object = self.combine

@@ -1,10 +1,10 @@
-"""Ready-made map functions for everyday jobs.
+"""Built-in map functions for common jobs.
 
 >>> from map_reduce import ServerInterface, maps, reducers
 >>> with ServerInterface() as server:                             # doctest: +SKIP
 ...     job = server.startup("logs/*.gz", maps.fields(7), reducers.count)
 
-Each is a function ``map(key, value)``. You can call it directly to see what a job gets::
+Each is a function ``map(key, value)``. You can call it directly to see which pairs it produces::
 
     words, lower_words       each word of a line
     lines                    each line, or item, unchanged
@@ -14,9 +14,9 @@ Each is a function ``map(key, value)``. You can call it directly to see what a j
                              a field of each line; a column of CSV, or a key of JSON
 
 Each pair has the item to count as its key and 1 as its value, so ``reducers.count`` and
-``reducers.sum`` give the same result. Other reducers need real values: ``fields`` can take these
-from another field. A line without the field is an error, so you notice a wrong separator at once,
-and ``007`` stays text unless you ask for a number.
+``reducers.sum`` give the same result. Other reducers need real values, which ``fields`` can take
+from another field. A line without the field is an error, so you notice a wrong separator
+immediately. A field such as ``007`` remains a string unless you request a number.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def words(key: Any, line: str) -> CountedTexts:
     [('to', 1), ('be', 1)]
 
     Raises:
-        TypeError: the record is not a line of text, but for example a row of a table.
+        TypeError: the record is not a string (for example, it is a table row).
     """
     if not isinstance(line, str):
         raise _not_text_error("words", line)
@@ -144,7 +144,7 @@ def fields(
 
     Args:
         field: the field's number or name, or a list of several, which makes the key a tuple of
-            these fields. A name such as ``"user.id"`` reaches into nested objects.
+            these fields. A dotted name such as ``"user.id"`` selects a field of a nested object.
         separator: the text between the fields of a line. Defaults to any whitespace, as for
             :meth:`str.split`.
         value: the field to return unchanged instead of 1, for reducers such as ``distinct``,
@@ -168,10 +168,10 @@ def fields(
 
 
 class _ConfiguredMap:
-    """A map function that was made with arguments; it is pickled as these arguments.
+    """Base class for map functions that take arguments. Only those arguments are pickled.
 
     Attributes:
-        __qualname__: the default name of a job with this function.
+        __qualname__: the default name of a job that uses this function.
     """
 
     def __init__(self, text: str, *arguments: Any) -> None:
@@ -207,8 +207,8 @@ class MatchedGroups(_ConfiguredMap):
 
     Attributes:
         pattern: the compiled pattern.
-        fields: the groups that make the key.
-        value: the group for the value; None: the value is 1.
+        fields: the groups that form the key.
+        value: the group that holds the value, or None if the value is always 1.
     """
 
     def __init__(
@@ -264,12 +264,13 @@ class Fields(_ConfiguredMap):
     """The map function that :func:`fields` returns.
 
     Attributes:
-        fields: the fields that make the key.
-        is_single: whether the key is a single field, and not a tuple.
-        value: the field for the value; None: the value is 1.
+        fields: the fields that form the key.
+        is_single: whether the key is a single field rather than a tuple.
+        value: the field that holds the value, or None if the value is always 1.
         is_number: whether the value must be a number.
-        decimal: what is known of its decimal mark (``util/written_numbers.py``).
-        pick: the same as a plain function, which is faster to call.
+        decimal: the decimal mark of that number, as far as it is known
+            (``util/written_numbers.py``).
+        pick: an equivalent plain function, which is faster to call than this object.
     """
 
     def __init__(
@@ -317,12 +318,13 @@ class Fields(_ConfiguredMap):
         return self.pick(None, record)
 
     def with_decimal(self, mark: str) -> Fields:
-        """Return the same function for numbers with this decimal mark."""
+        """Return a copy of this function that parses numbers with the given decimal mark."""
         field, separator, value, number, _ = self._arguments
         return Fields(field, separator, value, number, mark)
 
     def find_values(self, records: Iterable[Any]) -> Iterator[Any]:
-        """Yield the field for the value, unchanged, of those records that have it."""
+        """Yield the unconverted value field of each record, skipping records that do not have
+        it."""
         assert self.value is not None
         for record in records:
             parts = record.split(self.separator) if isinstance(record, str) else record
@@ -330,7 +332,10 @@ class Fields(_ConfiguredMap):
                 yield self._get_field(parts, record, self.value)
 
     def _make_picker(self) -> Callable[[Any, Any], MappedPairs]:
-        """Return a function that takes the usual records as directly as one written by hand."""
+        """Build a map function that handles typical records as directly as handwritten code.
+
+        Unusual records and all errors fall back to :meth:`_pick_checked`.
+        """
         has_names = all(type(field) is str for field in self.all)
         if not (has_names or all(type(field) is int for field in self.all)):
             return self._pick_checked
@@ -353,13 +358,15 @@ class Fields(_ConfiguredMap):
                 if is_number and type(value) is str:
                     if "." not in value or not has_points:
                         value = int(value) if value.isdecimal() else parse_number(value, mark)
-                    elif (value := float(value)) - value:  # it is infinite
+                    # x - x is NaN, and therefore true, only if x is not finite.
+                    elif (value := float(value)) - value:
                         return self._pick_checked(key, record)
                 elif is_number and type(value) is not float and type(value) is not int:
                     value = self._to_number(value)
                 return [(parts[key_place] if is_single else get_key(parts), value)]
             except (LookupError, TypeError, ValueError):
-                pass  # the checks below say what is wrong
+                # Fall through to the checked path, which reports what is wrong.
+                pass
             return self._pick_checked(key, record)
 
         return pick
@@ -378,8 +385,7 @@ class Fields(_ConfiguredMap):
         return [(values[0] if self.is_single else tuple(values), self._to_number(value))]
 
     def _get_field(self, parts: Any, record: Any, field: Field) -> Any:
-        """Return a field of a record. Raises ValueError if there is no field of this number or
-        name."""
+        """Return a record's field by number or name. Raise ValueError if there is no such field."""
         named = isinstance(parts, Mapping)
         if named and (value := find_nested(parts, field)) is not MISSING:
             return value
@@ -431,26 +437,27 @@ def _tuple_getter(places: list[Any]) -> Callable[[Any], Any]:
 
 
 def column_names(function: Any) -> tuple[str, ...]:
-    """Return the names of the columns that a ready-made map function asks for."""
+    """Return the names of the columns that a built-in map function reads."""
     named = function.all if isinstance(function, Fields) else ()
     return tuple(field for field in named if isinstance(field, str))
 
 
 def is_ready_made(function: Any) -> bool:
-    """Return whether this is one of the map functions of this module."""
+    """Return whether ``function`` is one of the built-in map functions in this module."""
     is_plain = any(function is known for known in (words, lower_words, lines))
     return is_plain or isinstance(function, _ConfiguredMap)
 
 
 def _exact_number(value: Any) -> Any:
-    """Return a number of any type as an int or a float if that is exact, and otherwise unchanged.
+    """Convert a number of any type to an int or float if that is lossless, or else return it as is.
 
-    Decimals with decimal places and fractions keep their type, so that their sums are exact too.
+    Fractions, and Decimals with decimal places, keep their type so that their sums are exact too.
 
     Raises:
         TypeError, ValueError: the value is not a real number.
     """
-    from decimal import Decimal  # both late: most numbers are text, ints or floats
+    # Both modules are imported lazily, because most numbers are strings, ints or floats.
+    from decimal import Decimal
     from numbers import Rational, Real
 
     if isinstance(value, Decimal):

@@ -1,7 +1,7 @@
-"""Opens the session of a ``ServerInterface``: to a cluster, or to a new node in this process.
+"""Opens a ``ServerInterface``'s session, either to a cluster or to a new embedded node.
 
-The workers of a node in this process should start as early as possible, and their start waits for
-every import before it. So this module imports nearly everything late.
+An embedded node's workers should start as early as possible, and every import before that point
+delays them. This module therefore imports nearly everything lazily.
 """
 
 from __future__ import annotations
@@ -25,16 +25,21 @@ if TYPE_CHECKING:
 
 
 def asks_for(word: str, address: Any) -> bool:
-    """Whether the address is this word. Without an address, the environment variable decides."""
+    """Return whether ``address``, or the environment variable if it is None, equals ``word``."""
     given = os.environ.get(ADDRESS_VARIABLE) if address is None else address
     return isinstance(given, str) and given == word
 
 
 def open_session(address: Any, certs: str | Path | None, slots: int | None) -> tuple[Session, str]:
-    """Find a cluster or start a node here; also return a description for people."""
+    """Connect to a cluster or start an embedded node.
+
+    Returns:
+        The session, and a human-readable description of where the work will run.
+    """
     if address is not None and (not isinstance(address, str) or is_of_an_engine(address)):
         refuse_on_windows("running on Dask, Ray, Spark or another engine")
-        from map_reduce.engines.connect import open_engine  # few scripts need it
+        # Imported lazily, because few scripts use an engine.
+        from map_reduce.engines.connect import open_engine
 
         return open_engine(address)
     if asks_for(INLINE, address):
@@ -47,8 +52,10 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
         try:
             session = _connect(found, address, certs)
         except NoNodeError as error:
+            # Do not fall back to an embedded node if the cluster is required, or if it exists but
+            # rejects our certificates (for example, because they have expired).
             if found.binding or (error.untrusted and (certs or found.certs_folder)):
-                raise  # with expired certificates, for example, the cluster is still there
+                raise
             if error.other_protocol:
                 ignored = f"; {found.source} names a cluster of another version"
                 _warn_of_unused_cluster(str(error))
@@ -73,8 +80,9 @@ def open_session(address: Any, certs: str | Path | None, slots: int | None) -> t
 
 
 def is_import_in_worker() -> bool:
-    """Whether this is a worker process that is importing a module."""
-    state = sys.modules.get("map_reduce.pickling.process_state")  # every worker has loaded it
+    """Return whether this is a worker process that is currently importing a module."""
+    # Every worker has already imported this module, so there is no need to import it here.
+    state = sys.modules.get("map_reduce.pickling.process_state")
     if not getattr(getattr(state, "PROCESS", None), "is_worker", False):
         return False
     from map_reduce.pickling.ownership import find_import_site
@@ -83,13 +91,17 @@ def is_import_in_worker() -> bool:
 
 
 def can_open_later(address: Any) -> bool:
-    """Whether a worker can put off :func:`open_session`. It cannot if a cluster is named that may
-    be unreachable, because the module may catch that error and choose another address."""
+    """Return whether a worker can defer :func:`open_session` until the server is first used.
+
+    It cannot if the address names a cluster that may be unreachable, because the user's module
+    might catch the connection error and choose another address.
+    """
     from map_reduce.pickling.process_state import PROCESS
 
     if asks_for(EMBEDDED, address):
         return True
-    if address is None:  # a job that runs on a cluster shows that the script has reached it
+    # If this job is running on a cluster, the script has evidently been able to reach it.
+    if address is None:
         return not (PROCESS.is_private and os.environ.get(ADDRESS_VARIABLE))
     return asks_for(INLINE, address)
 
@@ -107,7 +119,10 @@ def _describe_other_python(found: ClusterLocation, python: str) -> str:
 
 
 def _warn_of_unused_cluster(reason: str) -> None:
-    """Warn at the line that makes the ``ServerInterface``, since ``quiet`` hides notices."""
+    """Warn that the cluster is not used, at the line that creates the ``ServerInterface``.
+
+    This is a warning rather than a notice, because ``quiet`` suppresses notices.
+    """
     text = f"jobs run in this process, not on the cluster: {reason}"
     warnings.warn(text, RuntimeWarning, stacklevel=4)
 
@@ -124,13 +139,14 @@ def _warn_of_unreached_cluster(found: ClusterLocation) -> None:
 
 
 def _start_embedded(slots: int | None) -> tuple[Session, int]:
-    """Start a node in this process; also return its number of workers."""
+    """Start an embedded node, and return its session and its number of workers."""
     refuse_frozen_program()
     interpreter = embedded.prestart_interpreter()
     try:
         from map_reduce.util.gc_pause import gc_paused
 
-        with gc_paused():  # most of it is imports, while workers start
+        # Most of this block's time goes into imports, which run while the workers are starting.
+        with gc_paused():
             from dataclasses import replace
 
             from map_reduce.server.configs import ClusterConfig, NodeConfig
@@ -138,10 +154,12 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
             config = NodeConfig.from_environment()
             if slots is not None:
                 config = replace(config, slots=slots)
-            if _repeats_import():  # so that nested jobs do not multiply the processes
+            # Use a single worker, so that nested jobs do not multiply the number of processes.
+            if _repeats_import():
                 config = replace(config, slots=1)
             session = embedded.embed(ClusterConfig.from_environment(), config, interpreter)
-    except BaseException:  # Ctrl-C, too, must not leave worker processes behind
+    except BaseException:
+        # No error, not even Ctrl-C, may leave worker processes behind.
         if interpreter is not None:
             interpreter.end()
         raise
@@ -149,7 +167,7 @@ def _start_embedded(slots: int | None) -> tuple[Session, int]:
 
 
 def _repeats_import() -> bool:
-    """Whether this worker is importing a module whose import has led to the worker's own job."""
+    """Return whether this worker is importing a module whose import started the worker's job."""
     if not is_import_in_worker():
         return False
     from map_reduce.pickling.ownership import find_import_site
@@ -166,7 +184,7 @@ def _start_inline() -> Session:
 
 
 def is_of_an_engine(address: str) -> bool:
-    """Whether the address belongs to another engine: ``dask://…``, or only ``ray``."""
+    """Return whether the address refers to an external engine, as in ``dask://…`` or ``ray``."""
     return "://" in address or address in ("dask", "ray", "spark")
 
 
@@ -174,30 +192,35 @@ def _discover(address: str | None) -> ClusterLocation | None:
     if asks_for(EMBEDDED, address) or (address is None and not may_know_a_cluster()):
         return None
     if address is None and _is_a_task():
-        return None  # a task would wait for a slot, and can hold the last one itself
-    from map_reduce.server.discovery import find_cluster  # mostly there is no cluster
+        # Inside a task, a nested job would wait for a cluster slot, while the task itself may be
+        # holding the last one.
+        return None
+    # Imported lazily, because there is usually no cluster.
+    from map_reduce.server.discovery import find_cluster
 
     return find_cluster(address)
 
 
 def _is_a_task() -> bool:
-    """Whether this is a worker process for which no cluster was named."""
+    """Return whether this is a worker process whose environment has no cluster address."""
     from map_reduce.pickling.process_state import PROCESS
 
     return PROCESS.is_worker and not os.environ.get(ADDRESS_VARIABLE)
 
 
 def _connect(found: ClusterLocation, address: str | None, certs: str | Path | None) -> Session:
-    """Connect to a cluster. The imports are late, because an embedded node needs no network."""
+    """Connect to a cluster. The imports are lazy, because an embedded node needs no network."""
     from map_reduce.errors import ClusterError
     from map_reduce.util.gc_pause import gc_paused
 
-    with gc_paused():  # most of it is imports
+    # Most of this block's time goes into imports.
+    with gc_paused():
         from map_reduce.server.configs import NodeConfig
         from map_reduce.session.cluster import connect_to_location
 
         compression = NodeConfig.from_environment().compression
         session = connect_to_location(found, address, certs, compression=compression)
     with contextlib.suppress(ClusterError):
-        session.members()  # learns the other nodes, in case this one dies
+        # Discover the other nodes now, in case the entry node fails later.
+        session.members()
     return session

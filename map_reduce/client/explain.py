@@ -1,8 +1,8 @@
-"""Describes the cost of a job, for people and for programs.
+"""Reports the cost of a job, in human-readable and machine-readable form.
 
-:class:`JobReport` has the metrics of a job as a whole. :class:`Explanation` has the
-details: how the job is split, and how evenly. It is estimated from a sample before the job runs,
-or measured afterwards.
+:class:`JobReport` has the metrics of a job as a whole. :class:`Explanation` has the details of how
+the job is split, and how evenly. An explanation is either estimated from a sample before the job
+runs, or measured afterwards.
 """
 
 from __future__ import annotations
@@ -43,36 +43,40 @@ PROFILE_LINES_MAX = 15
 
 
 class JobReport(msgspec.Struct, frozen=True):
-    """The cost of a job.
+    """Summary metrics of a job's time and data volume.
 
     Attributes:
-        time_s: seconds from the submission to the end.
-        cpu_s: processor time of the worker processes, reading, grouping and pickling included.
-        speed_up: ``cpu_s / time_s``: how many processors were busy on average.
-        user_code_share: the part of the workers' time that was spent in your functions; None if it
+        time_s: the number of seconds from submission to completion.
+        cpu_s: the CPU time of the worker processes, including reading, grouping and pickling.
+        speed_up: the average number of busy processors, ``cpu_s / time_s``.
+        user_code_share: the fraction of the workers' time spent in your functions, or None if it
             could not be measured. Built-in functions (``map=zip``) do not count as yours.
-        read_bytes: input that map tasks have read.
-        shuffled_bytes: data that went from map tasks to reduce tasks.
-        spilled_bytes: data that was written to disk because it did not fit in memory.
-        stored_bytes: input, functions and results that the cluster stores, each counted once.
-        replicated_bytes: the size of the additional copies of that data.
-        tasks: number of map and reduce tasks.
-        attempts, repeated: attempts that were begun, and how many of them were not the first of
-            their task. With several masters these are lower bounds: attempts can be lost without
-            a trace.
-        masters: how many masters the job has had.
-        reading_share: the part of the workers' time that was spent in reading the input and making
-            records of it; None if it could not be measured.
-        grouping_share: the same for the rest: grouping, shuffling, and writing results.
-        writing_share: the same for encoding and writing results. ``grouping_share`` includes it.
-        cache: what the job has reused from the cache, and why it has mapped the rest; "" if it has
-            no cache.
-        records_reused: the input records whose output came from the cache.
-        calls, calls_retried: the calls of functions with a concurrency, a rate or retries, and how
-            many of them were retries. Calls of attempts that were lost can be missing.
+        read_bytes: the size of the input read by map tasks.
+        shuffled_bytes: the size of the data sent from map tasks to reduce tasks.
+        spilled_bytes: the size of the data written to disk because it did not fit in memory.
+        stored_bytes: the size of the input, functions and results stored in the cluster, excluding
+            replicas.
+        replicated_bytes: the size of the additional replicas of that data.
+        tasks: the number of map and reduce tasks.
+        attempts, repeated: the number of attempts started, and how many of them were not their
+            task's first. If the job has had several masters, these are lower bounds, because
+            attempts can go unrecorded.
+        masters: the number of masters that the job has had.
+        reading_share: the fraction of the workers' time spent reading the input and parsing it into
+            records, or None if it could not be measured.
+        grouping_share: the fraction spent on everything else: grouping, shuffling and writing
+            results.
+        writing_share: the fraction spent encoding and writing results. It is included in
+            ``grouping_share``.
+        cache: a description of what the job reused from the cache and why it recomputed the rest,
+            or "" if the job does not use the cache.
+        records_reused: the number of input records whose output came from the cache.
+        calls, calls_retried: the number of calls of functions with a concurrency limit, a rate
+            limit or retries, and how many of them were retries. Calls made by lost attempts may be
+            missing.
         workers: the number of worker processes in the cluster.
-        busy_workers: how many of them ran a task of the job, on average over ``time_s``. A task
-            that waits, for example for a service, keeps its worker busy.
+        busy_workers: the number of workers running one of the job's tasks, averaged over
+            ``time_s``. A task that is waiting, for example for a service, keeps its worker busy.
     """
 
     job_id: str
@@ -105,7 +109,11 @@ class JobReport(msgspec.Struct, frozen=True):
     def of(
         cls, job: JobStatus | JobLine | PastJob, *, replicas: int, time_s: float | None = None
     ) -> JobReport:
-        """``replicas``: how many copies of a block the cluster keeps if it has enough nodes."""
+        """Build a report from a job's status or history entry.
+
+        Args:
+            replicas: the number of copies of each block, if the cluster has enough nodes.
+        """
         progress = job.progress
         figures = job.figures
         time_s = progress.elapsed_s if time_s is None else time_s
@@ -169,7 +177,7 @@ class JobReport(msgspec.Struct, frozen=True):
 
 
 def describe_cache(figures: Figures) -> str:
-    """Say what a job has reused from the cache; "" if it has no cache."""
+    """Describe what a job reused from the cache, or return "" if it does not use the cache."""
     text = figures.cache
     needed = figures.calls_needed
     if needed:
@@ -184,14 +192,17 @@ def describe_cache(figures: Figures) -> str:
 
 
 def user_code_share(figures: Figures) -> float | None:
-    """Return the share of the workers' time spent in the user's functions; None if unknown."""
+    """Return the fraction of the workers' time spent in user functions, or None if unknown."""
     if figures.watched_s < SAMPLED_S_MIN:
         return None
     return figures.in_user_code_s / figures.watched_s
 
 
 def _library_share(figures: Figures, seconds: float) -> float | None:
-    """Return the share of reading or grouping; None if unknown, as in jobs of earlier versions."""
+    """Return ``seconds`` as a fraction of the workers' sampled time.
+
+    Return None if the breakdown of that time is unknown, as for jobs of earlier releases.
+    """
     measured_s = figures.reading_s + figures.in_user_code_s + figures.grouping_s
     if figures.watched_s < SAMPLED_S_MIN or not math.isclose(
         measured_s, figures.watched_s, rel_tol=0.01
@@ -207,7 +218,7 @@ def _share_without_writing(job: JobReport | Explanation) -> float | None:
 
 
 def _format_shares(job: JobReport | Explanation) -> str:
-    """Describe how the workers' time is divided; "" if that is unknown."""
+    """Format the breakdown of the workers' time, or return "" if it is unknown."""
     shares = (
         (job.reading_share, "reading"),
         (job.user_code_share, "in your functions"),
@@ -219,7 +230,7 @@ def _format_shares(job: JobReport | Explanation) -> str:
 
 @dataclass(frozen=True)
 class Sizes:
-    """The number, total, median and largest of some sizes, in bytes or seconds."""
+    """Summary statistics (count, total, median and maximum) of sizes in bytes or seconds."""
 
     count: int
     total: float
@@ -228,24 +239,25 @@ class Sizes:
 
     @classmethod
     def of(cls, spread: Spread, scale: float = 1.0) -> Sizes:
-        """``scale``: factor for each measured size."""
+        """Summarize a measured distribution, multiplying each size by ``scale``."""
         return cls(
             spread.count, scale * spread.total, scale * spread.median, scale * spread.largest
         )
 
     @property
     def skew(self) -> float:
-        """The largest as a multiple of the mean: 1.0 if all are equal, 0.0 if there are none."""
+        """The ratio of the maximum to the mean: 1.0 if all sizes are equal, 0.0 if none exist."""
         return self.largest * self.count / self.total if self.total else 0.0
 
 
 @dataclass(frozen=True)
 class FunctionTime:
-    """A function, and the seconds that workers spent in it.
+    """The time that workers spent in one function.
 
     Attributes:
-        name: the function's name with its file and first line.
-        own_s: in the function itself; ``total_s``: including the functions that it calls.
+        name: the function's name, with its file and first line number.
+        own_s: the seconds spent in the function itself.
+        total_s: the seconds spent in the function and the functions that it calls.
     """
 
     name: str
@@ -254,8 +266,7 @@ class FunctionTime:
 
 
 def function_times(stacks: Sequence[tuple[str, float]]) -> tuple[FunctionTime, ...]:
-    """Return the functions in the stacks of a profile, the one with the most time of its own
-    first."""
+    """Aggregate a profile's stacks by function, sorted by descending self time."""
     own: dict[str, float] = {}
     total: dict[str, float] = {}
     for stack, seconds in stacks:
@@ -282,38 +293,42 @@ def _profile_lines(functions: Sequence[FunctionTime]) -> Iterator[str]:
 
 @dataclass(frozen=True)
 class Explanation:
-    """How a job is cut, what it moves, and how evenly. ``print`` it, or read its attributes.
+    """A report on how a job is split, how much data it moves, and how evenly it is balanced.
+
+    Pass it to ``print``, or read its attributes.
 
     Attributes:
-        kind: "estimated" from a sample, "so far", or "measured" if the job is done.
-        sample: a description of the sample; "" unless estimated.
-        input_bytes: size of the data that map tasks read.
-        splits: size of each split in bytes.
-        map_tasks: wall time of each map task.
-        partitions: size of each partition, from all map tasks together.
-        reduce_tasks: bytes that each reduce task reads: one partition or several neighbouring ones.
-        reduce_times: wall time of each reduce task.
-        reduce_tasks_max: the largest possible number of reduce tasks.
-        shuffled_bytes: sent from map to reduce tasks. An estimate grows in proportion to the input,
-            so with a combiner, or with few keys, it is an upper bound.
-        cpu_s: processor time of the worker processes. An estimate is in proportion, too.
-        slots: number of worker processes in the cluster.
+        kind: "estimated" if based on a sample, "measured" if the job is done, or else "so far".
+        sample: a description of the sample, or "" if this is not an estimate.
+        input_bytes: the size of the data that map tasks read.
+        splits: the sizes of the splits, in bytes.
+        map_tasks: the wall times of the map tasks.
+        partitions: the sizes of the partitions, summed over all map tasks.
+        reduce_tasks: the bytes read by each reduce task, which covers one or more adjacent
+            partitions.
+        reduce_times: the wall times of the reduce tasks.
+        reduce_tasks_max: the maximum possible number of reduce tasks.
+        shuffled_bytes: the bytes sent from map tasks to reduce tasks. An estimate scales linearly
+            with the input, so it is an upper bound if there is a combiner or there are few keys.
+        cpu_s: the CPU time of the worker processes. An estimate also scales linearly.
+        slots: the number of worker processes in the cluster.
         user_code_share, reading_share, grouping_share, writing_share: see
             :class:`~map_reduce.client.explain.JobReport`.
-        advice: changes that could help.
-        functions: with ``Options(profile=True)``, the time spent in each of your functions, the
-            longest first.
-        stages: the stages of a pipeline. The sizes above are then those of all stages together.
-        cache: what the job reuses from the cache, or would reuse. Estimates of time and size are
-            those of a run that reuses nothing.
-        types: for each ``Csv(…, types="infer")``, the argument that names what was inferred.
-        steps: the steps of a pipeline that have run, with their items and their time.
-        records_reused: the records, of all stages, whose output came from the cache.
-        uploaded_bytes: input and functions that the script has sent to a cluster, counted once.
-        copied_bytes: the further copies of that data, of the data between stages, and of the
-            results.
-        shuffle_moved_bytes: the shuffle. These three sizes are those after compression, and 0 in
-            an estimate.
+        advice: hints on changes that could improve performance.
+        functions: with ``Options(profile=True)``, the time spent in each of your functions, longest
+            first.
+        stages: the stages of a pipeline. The sizes above then cover all stages together.
+        cache: a description of what the job reuses, or would reuse, from the cache. Estimates of
+            time and size assume that nothing is reused.
+        types: for each ``Csv(…, types="infer")``, the explicit argument for the inferred types.
+        steps: the pipeline steps that have run, with their item counts and times.
+        records_reused: the number of records, in all stages, whose output came from the cache.
+        uploaded_bytes: the size of the input and functions that the script sent to a cluster,
+            excluding replicas.
+        copied_bytes: the size of the additional replicas of that data, of the data between stages,
+            and of the results.
+        shuffle_moved_bytes: the size of the shuffled data. Like the previous two sizes, it is
+            measured after compression, and is 0 in an estimate.
     """
 
     kind: str
@@ -344,11 +359,11 @@ class Explanation:
     shuffle_moved_bytes: int = 0
 
     def _with_types(self, types: tuple[str, ...]) -> Explanation:
-        """Return the same with these inferred types."""
+        """Return a copy of this explanation with the given inferred types."""
         return dataclasses.replace(self, types=types)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return plain values, for JSON."""
+        """Return the explanation as a JSON-serializable dict."""
         tables = {"stages": self.stages, "steps": self.steps}
         return {**dataclasses.asdict(self), **msgspec.to_builtins(tables)}
 
@@ -421,10 +436,10 @@ def explain_measured(
     combines: bool | None,
     tally: Tally = NO_TALLY,
 ) -> Explanation:
-    """Return the explanation of a job from its metrics and its tally.
+    """Build a job's explanation from its measured metrics and its tally.
 
     Args:
-        combines: whether the job has a combiner; None if unknown.
+        combines: whether the job has a combiner, or None if that is unknown.
     """
     explanation = build_explanation(
         "measured" if progress.phase == "done" else "so far",
@@ -460,10 +475,11 @@ def build_explanation(
     stages: tuple[StageInfo, ...] = (),
     steps: tuple[StepInfo, ...] = (),
 ) -> Explanation:
-    """Build an explanation from a job's metrics, whose sizes are multiplied by ``scale``."""
+    """Build an explanation from a job's metrics, multiplying the sizes by ``scale``."""
     shuffled = round(scale * figures.shuffled_bytes)
     parts = Sizes.of(figures.partition_bytes, scale)
-    if parts.count != partitions and parts.count:  # a sample can fill fewer partitions
+    # A sample can fill fewer partitions than the full job would.
+    if parts.count != partitions and parts.count:
         ratio = parts.count / partitions
         parts = Sizes(partitions, parts.total, parts.median * ratio, parts.largest)
     one_task = splits.count <= 1
@@ -495,7 +511,11 @@ def build_explanation(
 
 
 def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
-    """Stages differ in size, so tasks and partitions are compared only if all are of one stage."""
+    """Return performance hints for a job.
+
+    Stages differ in size, so skew is reported only if the tasks or partitions being compared all
+    belong to the same stage.
+    """
     advice = []
     stages = explanation.stages
     with_tasks = [stage for stage in stages if stage.tasks_total]
@@ -535,11 +555,12 @@ def _advice(explanation: Explanation, combines: bool | None) -> list[str]:
 
 
 def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str]:
-    """Return advice on the activity that takes most of the time of a longer job."""
+    """Return a hint about the activity that dominates the job's time, unless the job is short."""
     if explanation.cpu_s < ADVISED_CPU_S_MIN:
         return []
     if explanation.steps and (explanation.reading_share or 0.0) <= TIME_SHARE_HIGH:
-        return []  # the table of steps says more
+        # The table of steps is more informative than a hint.
+        return []
     remedies = (
         (
             explanation.reading_share,
@@ -571,7 +592,10 @@ def _advice_on_time(explanation: Explanation, combines: bool | None) -> list[str
 
 
 def _format_spread(sizes: Sizes, noun: str, text: Callable[[float], str] = format_size) -> str:
-    """Describe how even some sizes are; ``noun`` names them if the text before does not."""
+    """Describe a distribution of sizes by its median, maximum and skew.
+
+    ``noun`` names the things that were measured. Pass "" if the preceding text already does.
+    """
     if not sizes.count:
         return ""
     if sizes.count == 1:

@@ -1,4 +1,4 @@
-"""Defines ``map_reduce.Pool``: a pool that has a server of its own."""
+"""Defines ``map_reduce.Pool``, a process pool that owns its ``ServerInterface``."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ class Pool(ServerPool):
     Args:
         processes: the number of workers. Defaults to one per processor, or per slot of the cluster.
         initializer, initargs: each worker calls ``initializer(*initargs)`` before its first call.
-            Without a cluster, a lock, queue or shared value in ``initargs`` makes the standard
-            class run the pool, with a warning.
+            Without a cluster, a lock, queue or shared value in ``initargs`` makes the pool fall
+            back to the standard implementation, with a warning.
         maxtasksperchild: the number of calls or chunks after which a worker is replaced.
-        context: used only if the standard class runs the pool.
+        context: used only if the pool falls back to the standard implementation.
         options: as for :meth:`ServerInterface.executor`.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Measures the progress of a job, as numbers for programs."""
+"""Machine-readable progress of a job, and helpers that format it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from map_reduce.messages.jobs import ItemProgress
 from map_reduce.util.plurals import format_count
 
 GAP_S_MAX = 0.5
-"""If a client neither asked nor waited for an answer for longer than this, it has not seen when the
-job ended."""
+"""Maximum gap between two status requests for the client's own timing of a job to be trusted.
+
+After a longer gap, the client does not know precisely when the job finished.
+"""
 
 NOT_RUN = "not run"
 
@@ -25,20 +27,22 @@ class StageInfo(msgspec.Struct, frozen=True):
     """One stage of a pipeline.
 
     Attributes:
-        number: its position among all stages, from 1.
-        name: its steps.
-        state: as :attr:`JobProgress.phase`; or ``skipped`` if it had no input, for example because
-            a join was broadcast; or ``not run`` if the job ended in an earlier stage.
-        is_broadcast: whether its output is sent to every worker for a join.
-        fraction: the share of its work that is done, 0 … 1.
-        records: the records that it has read, from sources and from earlier stages.
-        items: the items that it has written; 0 until it is done.
-        shuffled_bytes: sent from its map tasks to its reduce tasks; 0 until it has ended.
-        is_reused: whether it is done without having run, because it was in the cache.
-        remaining_s: the remaining time, estimated from its speed so far; None if it is unknown.
-        is_open: whether it gets its input while it runs. Its ``fraction`` is 0 until it is done.
-        label: its number in :meth:`Pipeline.explain`, tables and errors, which count only the
-            stages that run; 0 if it is skipped, or is not expected to run.
+        number: the stage's position among all stages, counted from 1.
+        name: a description of the stage's steps.
+        state: one of the values of :attr:`JobProgress.phase`; ``skipped`` if the stage had no
+            input, for example because a join was broadcast; or ``not run`` if the job stopped in an
+            earlier stage.
+        is_broadcast: whether the stage's output is sent to every worker for a join.
+        fraction: the completed fraction of the stage's work, from 0 to 1.
+        records: the number of records read from sources and from earlier stages.
+        items: the number of items written; 0 until the stage is done.
+        shuffled_bytes: the bytes sent from map tasks to reduce tasks; 0 until the stage finishes.
+        is_reused: whether the stage's output came from the cache, so that it did not have to run.
+        remaining_s: the remaining time, estimated from the throughput so far, or None if unknown.
+        is_open: whether the stage receives its input while it runs. If so, ``fraction`` is 0 until
+            the stage is done.
+        label: the stage's number in :meth:`Pipeline.explain`, tables and errors, which count only
+            the stages that run. It is 0 if the stage is skipped or is not expected to run.
     """
 
     number: int
@@ -59,7 +63,7 @@ class StageInfo(msgspec.Struct, frozen=True):
 
 
 def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
-    """Return the stages of a pipeline; other jobs have none."""
+    """Return the stages of a pipeline, or an empty tuple for any other job."""
     has_ended = progress.phase in ENDED
     are_shown = [stage.phase != "skipped" and not stage.is_spare for stage in progress.stages]
     are_shown = are_shown if any(are_shown) else [True] * len(are_shown)
@@ -86,19 +90,22 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
 
 
 def list_shown(stages: Sequence[StageInfo]) -> list[StageInfo]:
-    """Leave out the stages without a label, such as those of the other ways of a join."""
+    """Return the stages to display, omitting unlabelled ones such as unused join strategies."""
     return [stage for stage in stages if stage.label]
 
 
 def current_stage(stages: Sequence[StageInfo]) -> StageInfo | None:
-    """Return the stage that runs, or in which the job has ended; None if there are no stages."""
+    """Return the stage that is running or in which the job stopped, or None without stages."""
     stages = list_shown(stages)
     unfinished = (stage for stage in stages if stage.state not in ("done", "skipped"))
     return next(unfinished, stages[-1] if stages else None)
 
 
 def format_position(stages: Sequence[StageInfo]) -> str:
-    """Return "stage 2 of 4", or "4 stages" if none has begun or all are done; "" without any."""
+    """Format a pipeline's position as "stage 2 of 4".
+
+    Return "4 stages" if no stage has started or all are done, and "" if there are no stages.
+    """
     stage = current_stage(stages)
     stages = list_shown(stages)
     if stage is None:
@@ -109,7 +116,10 @@ def format_position(stages: Sequence[StageInfo]) -> str:
 
 
 def format_calls(calls: CallProgress | None) -> str:
-    """Return "9.8 calls/s, 50 in flight, 3 retried, 12 waiting for the rate"; "" for None."""
+    """Format call statistics for a progress line, or return "" if ``calls`` is None.
+
+    An example is "9.8 calls/s, 50 in flight, 3 retried, 12 waiting for the rate".
+    """
     if calls is None:
         return ""
     digits = 0 if calls.per_s >= 100 else 1
@@ -120,14 +130,14 @@ def format_calls(calls: CallProgress | None) -> str:
 
 
 def is_open(stages: Sequence[StageInfo]) -> bool:
-    """Whether a job with these stages gets its input while it runs."""
+    """Return whether any of the stages receives its input while it runs."""
     return any(stage.is_open for stage in stages)
 
 
 def format_share_done(
     fraction: float, remaining_s: float | None, stages: Sequence[StageInfo] = ()
 ) -> str:
-    """Return "42 % done, about 3 min left"."""
+    """Format progress as in "42 % done, about 3 min left"."""
     if is_open(stages):
         return "open for more items"
     text = f"{int(fraction * 100)} % done"
@@ -137,7 +147,7 @@ def format_share_done(
 
 
 def format_time(time_s: float) -> str:
-    """Return "0.8 s", "78 s", "3 min" or "5 h"."""
+    """Format a duration as in "0.8 s", "78 s", "3 min" or "5 h"."""
     for unit, length_s in (("h", 3600), ("min", 60)):
         if time_s >= 2 * length_s:
             return f"{time_s / length_s:.0f} {unit}"
@@ -145,13 +155,15 @@ def format_time(time_s: float) -> str:
 
 
 def format_roughly(number: float) -> str:
-    """Return two digits of a small number, and no decimals of a larger one."""
+    """Format a number with two significant digits if it is below 10, or else with no decimals."""
     return f"{number:.2g}" if number < 10 else f"{number:,.0f}"
 
 
 def at_even_pace(items: ItemProgress, elapsed_s: float, item_s: float | None = None) -> Progress:
-    """Return the progress of a run whose other items take ``item_s`` each, or as long as those that
-    are done."""
+    """Return a loop's progress, estimating the remaining time from a constant time per item.
+
+    That time is ``item_s`` if it is given, or else the mean time of the finished items.
+    """
     left = None
     if items.done and items.total:
         left_s = (items.total - items.done) * (item_s or elapsed_s / items.done)
@@ -164,8 +176,11 @@ def _remaining_s(progress: Progress) -> float | None:
 
 
 def keep_counts(earlier: Progress, latest: Progress) -> Progress:
-    """Return the latest progress, with the earlier counts where it knows less. While a job gets a
-    new master, no node knows them, and then only those of finished tasks."""
+    """Merge two progress snapshots so that the counts do not decrease during a master takeover.
+
+    While a job is getting a new master, no node knows its counts. Afterwards, the new master knows
+    only the counts of finished tasks.
+    """
     if latest.phase in ENDED:
         return latest
     replace = msgspec.structs.replace
@@ -182,11 +197,13 @@ def keep_counts(earlier: Progress, latest: Progress) -> Progress:
 
 
 class JobProgress(NamedTuple):
-    """A snapshot of a job's progress. Counts never decrease, and totals are 0 while they are
-    unknown."""
+    """A snapshot of a job's progress.
+
+    Counts never decrease, and totals are 0 while they are unknown.
+    """
 
     phase: str
-    """``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``."""
+    """One of ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` and ``cancelled``."""
     tasks_done: int
     tasks_total: int
     records: int
@@ -196,14 +213,17 @@ class JobProgress(NamedTuple):
     bytes_total: int
     elapsed_s: float
     fraction: float
-    """0 … 1, by bytes if they are known, otherwise by tasks."""
+    """Completed fraction from 0 to 1, measured in bytes if they are known and otherwise in tasks.
+    """
     remaining_s: float | None
-    """For the current phase, by its pace so far; None if it is unknown, as it is until the last
-    stage of a pipeline runs."""
+    """Estimated remaining time of the current phase, based on its throughput so far.
+
+    It is None if unknown, which is the case for a pipeline until its last stage runs.
+    """
 
     @property
     def stages(self) -> tuple[StageInfo, ...]:
-        """The stages of a pipeline; other jobs have none. They are not an element of the tuple."""
+        """The stages of a pipeline, or () for other jobs. This is not an element of the tuple."""
         return ()
 
     @property
@@ -215,14 +235,14 @@ class JobProgress(NamedTuple):
     def calls(self) -> CallProgress | None:
         """The call statistics of the running step, if it has rate or concurrency limits or retries.
 
-        They are the calls ``per_s``, those ``in_flight``, those ``waiting`` for the rate limit, and
-        those ``started`` and ``retried`` so far.
+        The fields are ``per_s`` (calls per second), ``in_flight``, ``waiting`` (calls delayed by
+        the rate limit), and the totals ``started`` and ``retried``.
         """
         return None
 
     @staticmethod
     def of_items(done: int, total: int | None, elapsed_s: float) -> JobProgress:
-        """Return the progress of a run that has mapped ``done`` items at an even pace."""
+        """Return the progress of a run that has mapped ``done`` items, assuming a constant rate."""
         fraction = min(1.0, done / total) if total else 0.0
         left_s = elapsed_s * (1 - fraction) / fraction if fraction else None
         return JobProgress("map", 0, 0, done, 0, 0, elapsed_s, fraction, left_s)
@@ -231,7 +251,8 @@ class JobProgress(NamedTuple):
     def of(cls, progress: Progress) -> JobProgress:
         fraction = progress.fraction
         stages = list_stages(progress)
-        # The pace of one stage says nothing about the next.
+        # One stage's throughput does not predict the next, so only the last stage gives an
+        # estimate.
         remaining_s = stages[-1].remaining_s if stages else _remaining_s(progress)
         snapshot = cls(
             phase=progress.phase,
@@ -250,7 +271,10 @@ class JobProgress(NamedTuple):
 
 
 class _PipelineProgress(JobProgress):
-    """Keeps stages and calls beside the tuple, since programs unpack a fixed number of elements."""
+    """A ``JobProgress`` that also has stages and call statistics.
+
+    These are stored outside the tuple, because programs unpack a fixed number of elements.
+    """
 
     _stages: tuple[StageInfo, ...] = ()
     _calls: CallProgress | None = None
@@ -278,21 +302,27 @@ class _PipelineProgress(JobProgress):
 
 
 class JobTimer:
-    """The time from a job's submission to its end, as the client saw it.
+    """Measures the time from a job's submission to its completion, as observed by the client.
 
     Args:
-        began_s: when the client began to submit the job; None if another client did.
+        began_s: the time at which this client started to submit the job, or None if another client
+            submitted it.
     """
 
     def __init__(self, began_s: float | None) -> None:
         self._began_s = began_s
-        self._running_s = began_s  # when the job was last known to run
+        # The last time at which the job was known to be running.
+        self._running_s = began_s
         self._ended_s: float | None = None
-        self._gap_s = 0.0  # from then until the request that found it ended
+        # The interval between ``_running_s`` and the request that found the job finished.
+        self._gap_s = 0.0
 
     def record_reply(self, ended: bool, asked_s: float, now_s: float) -> None:
-        """Note an answer. The node can hold its answer until the job ends, so the end counts from
-        when the answer came, not from the request."""
+        """Record a response to a status request that was sent at ``asked_s``.
+
+        A node can delay its response until the job finishes, so the completion time is taken from
+        the response rather than from the request.
+        """
         if not ended:
             self._running_s = now_s
         elif self._ended_s is None:
@@ -300,7 +330,10 @@ class JobTimer:
             self._gap_s = asked_s - (asked_s if self._running_s is None else self._running_s)
 
     def duration_s(self, progress: Progress) -> float:
-        """Return the exact time if the client saw the end, or else the last master's time."""
+        """Return the job's duration, as measured by the client if possible.
+
+        If the client did not observe the completion, use the time reported by the last master.
+        """
         if self._began_s is None or self._running_s is None:
             return progress.elapsed_s
         if self._ended_s is None:

@@ -1,7 +1,7 @@
-"""``ServerInterface``: start jobs on a cluster, or on a node inside this process.
+"""Defines ``ServerInterface``, which starts jobs on a cluster or on an embedded node.
 
-Until a node in this process has begun to start its workers, their start waits for every import. So
-this module imports little by itself, and loads the other modules when they are first used.
+Every import that runs before an embedded node has launched its workers delays their startup. This
+module therefore imports little at the top, and loads other modules on first use.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
 def _advising_on_keywords(method: _Method) -> _Method:
-    """Add advice to the error for an unknown keyword. ``**keywords`` would spoil the signature."""
+    """Decorate a method so that the TypeError for an unknown keyword includes a hint.
+
+    Accepting ``**keywords`` in the method itself would obscure its signature.
+    """
 
     @wraps(method)
     def call(*arguments: Any, **keywords: Any) -> Any:
@@ -92,7 +95,7 @@ class ServerInterface:
     variable ``MAP_REDUCE_ADDRESS`` and then the current user's cluster file, which is written by
     ``map-reduce cluster``, ``map-reduce use`` and ``scripts/batch_run``. If no cluster is
     configured, it starts an *embedded* node in this process. It reports its choice in one line on
-    standard error, unless you ask for "embedded".
+    standard error, unless you pass "embedded".
 
     Several jobs can run at the same time, and can be started from different threads. Calling
     :meth:`close` or leaving a ``with`` block stops an embedded node and its jobs. Jobs on a cluster
@@ -122,7 +125,7 @@ class ServerInterface:
             :meth:`JobHandle.logs`.
 
     Raises:
-        NoNodeError: no node answers at the address.
+        NoNodeError: no node responds at the address.
         ConfigError: an address, a setting or a certificate is invalid; the message names it.
     """
 
@@ -134,7 +137,7 @@ class ServerInterface:
         "_finalizer",
         "_prints",
     )
-    """Attributes that are not sent with a module's state: a worker's import makes its own."""
+    """Attributes omitted from a module's shipped state. A worker creates its own during import."""
 
     def __init__(
         self,
@@ -157,7 +160,8 @@ class ServerInterface:
         self._prints = prints
         self._opening = threading.Lock()
         self._open_later: Callable[[], tuple[Session, str]] | None = None
-        # Workers import the user's modules, and seldom use a server that these make.
+        # Workers import the user's modules, but rarely use a server that is created at import time.
+        # In that case, defer opening the session.
         is_imported = is_import_in_worker()
         if is_imported and can_open_later(address):
             self._open_later = partial(open_session, address, certs, slots)
@@ -167,7 +171,7 @@ class ServerInterface:
             self._announce()
 
     def _announce(self) -> None:
-        """Say where the work runs, and which problems the cluster has."""
+        """Print where the work will run, and any problems that the cluster has."""
         from map_reduce.client.reporting.progress_bar import print_notice
 
         self._session.is_quiet = False
@@ -178,7 +182,7 @@ class ServerInterface:
             health_notice.tell_first_problems(self._session)
 
     def _adopt(self, session: Session, where: str) -> None:
-        """Use this session, and see to it that it is closed in the end."""
+        """Take ownership of a session, and arrange for it to be closed eventually."""
         from map_reduce.client.reporting import task_output
 
         session.is_quiet = self._quiet
@@ -193,7 +197,8 @@ class ServerInterface:
         self.where = where
         self._open_later = None
 
-    if not TYPE_CHECKING:  # type checkers would accept any name
+    # Type checkers would accept any attribute name if they saw __getattr__.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
             if name in ("_session", "where") and "_open_later" in vars(self):
@@ -216,7 +221,7 @@ class ServerInterface:
         """Whether tasks run on this machine, as the current user, with access to the same files."""
         return self._session.is_private
 
-    # Type checkers take the first of these signatures that fits, so their order matters.
+    # Type checkers use the first overload that matches, so the order matters.
     @overload
     def startup(
         self,
@@ -282,8 +287,8 @@ class ServerInterface:
     ) -> JobHandle:
         """Start a MapReduce job and return its handle, without waiting for it to finish.
 
-        With the cache on a cluster, this call blocks while a job for the same work is running
-        without its script.
+        With the cache on a cluster, this call blocks while a job for the same work is still running
+        after its script has gone away.
 
         >>> def split_words(line_number, line):
         ...     return [(word, 1) for word in line.split()]
@@ -309,7 +314,7 @@ class ServerInterface:
         Raises:
             FunctionError: a function is not callable, or cannot be sent to the workers.
             InputError: the data cannot be read; the message names the file or item.
-            ClusterError: the cluster does not answer, or did not start the job within 60 seconds.
+            ClusterError: the cluster does not respond, or did not start the job within 60 seconds.
         """
         from map_reduce import job as job_api
         from map_reduce.client.jobs import launch
@@ -421,7 +426,7 @@ class ServerInterface:
         >>> list(server.map(lambda base, exponent: base**exponent, [2, 3], [3, 2]))
         [8, 9]
 
-        The work starts when you begin to iterate over the results. Closing or discarding the
+        The work starts when you first iterate over the results. Closing or discarding the
         iterator cancels the remaining calls. Items are read only slightly ahead of the results, so
         the input can be infinite. Strings and paths are treated as items, not as files. If a call
         fails, its exception is raised when the iterator reaches that item, in the same form as by
@@ -435,9 +440,9 @@ class ServerInterface:
             concurrency, rate, retry, version, dedupe, calls_max, default: as for
                 :meth:`Pipeline.map`.
             read_in_thread: if true, read the items in a background thread, as ``Pool.imap`` does.
-                Results then keep arriving while the input blocks, for example on a queue that your
-                loop fills. By default, items are read in the thread that iterates over the results,
-                which an SQLite cursor requires.
+                Results are then still yielded while the input blocks, for example on a queue that
+                your loop fills. By default, items are read in the thread that iterates over the
+                results, which an SQLite cursor requires.
         """
         from map_reduce.client.loops import server_map
         from map_reduce.client.loops.results import present_results
@@ -572,7 +577,7 @@ class ServerInterface:
 
         Raises:
             InputError: the data cannot be read; the message names the file or item.
-            ClusterError: the cluster does not answer, or did not store it.
+            ClusterError: the cluster does not respond, or did not store the dataset.
         """
         from map_reduce.client.jobs import launch
 
@@ -650,7 +655,7 @@ class ServerInterface:
         Raises:
             ConfigError: the prefix matches several ids; the message lists them.
             JobLostError: no node knows the job: it was released, or its results have expired.
-            ClusterError: the cluster does not answer.
+            ClusterError: the cluster does not respond.
         """
         from map_reduce.client.cluster import jobs as cluster_jobs
         from map_reduce.client.jobs import attached_dataset, handle, launch
@@ -668,7 +673,7 @@ class ServerInterface:
         )
 
     def jobs(self) -> list[JobInfo]:
-        """Return the jobs that the cluster knows of, from all clients.
+        """Return the cluster's current jobs, from all clients.
 
         Jobs whose results were released are not included; see :meth:`history`.
 
@@ -678,7 +683,7 @@ class ServerInterface:
                 print(info)
 
         Raises:
-            ClusterError: the cluster does not answer.
+            ClusterError: the cluster does not respond.
         """
         from map_reduce.client.cluster import jobs as cluster_jobs
 
@@ -687,7 +692,7 @@ class ServerInterface:
     def health(self) -> ClusterHealth:
         """Check all nodes and return the cluster's problems, as ``map-reduce ring`` does.
 
-        If no node answers, this is reported as a problem rather than raised as an exception.
+        If no node responds, this is reported as a problem rather than raised as an exception.
 
         For example::
 
@@ -736,7 +741,7 @@ class ServerInterface:
             count: the maximum number of jobs to return.
 
         Raises:
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         from map_reduce.client.history import listing, sources
 
@@ -756,7 +761,7 @@ class ServerInterface:
         Raises:
             ConfigError: the prefix matches several ids; the message lists them.
             JobLostError: there is no record of the job.
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         from map_reduce.client.history import records
 
@@ -782,9 +787,9 @@ class ServerInterface:
     def close(self) -> None:
         """Stop an embedded node, or close the connections to a cluster.
 
-        Unlike ``Pool.close``, it stops unfinished calls, loops and jobs, and warns of that. Started
-        jobs continue on a cluster. A ``with`` block waits for the calls of executors and pools, and
-        then calls it. It is safe to call it more than once.
+        Unlike ``Pool.close``, this method stops unfinished calls, loops and jobs, with a warning.
+        Jobs that were started on a cluster keep running. A ``with`` block first waits for the calls
+        of executors and pools, and then calls this method. Calling it more than once is safe.
 
         For example::
 
@@ -797,8 +802,9 @@ class ServerInterface:
         if self._open_later is not None:
             self._open_later = _refuse_closed
             return
-        is_failing = sys.exc_info()[1] is not None  # then it is no surprise that work stops
-        # Executors run loops too. They end first, so that their calls are reported only once.
+        # If an exception is being handled, unfinished work is expected and needs no warning.
+        is_failing = sys.exc_info()[1] is not None
+        # Executors also run loops. Stop them first, so that their calls are reported only once.
         had_calls = self._finish_executors(aborts=True)
         if not is_failing:
             _warn_of_unfinished(self._session, self._started)
@@ -806,7 +812,8 @@ class ServerInterface:
         _release_and_close(self._session, self._pipeline_inputs)
         self._finalizer.detach()
         atexit.unregister(self._at_exit)
-        if had_calls and not is_failing:  # last, because a filter can make it an error
+        # Warn last, because a warnings filter can turn the warning into an exception.
+        if had_calls and not is_failing:
             warn(
                 "server.close() has cancelled calls that had not finished. Wait for them first, "
                 "with executor.shutdown(), or with pool.close() and pool.join()"
@@ -867,14 +874,14 @@ class ServerInterface:
             self._started.add(job)
 
     def _settled(self) -> Session:
-        """Return the session, once the cluster has executed all its requests."""
+        """Wait until the cluster has executed the session's pending requests, and return it."""
         self._session.check_usable()
         self._session.settle()
         return self._session
 
     @contextlib.contextmanager
     def _reporting_interrupt(self, undone: str) -> Iterator[None]:
-        """Tell the user what Ctrl-C has undone."""
+        """On Ctrl-C inside the block, print ``undone``, which says what the interrupt aborted."""
         try:
             yield
         except KeyboardInterrupt as interrupt:
@@ -901,7 +908,7 @@ def _choose_submit(job: job_api.Job) -> launch.Submit:
 def _at_exit(
     session: Session, started: Iterable[JobControl], inputs: Iterable[StoredInput]
 ) -> None:
-    """Close the session when the interpreter exits, and report the jobs that have not ended."""
+    """Close the session at interpreter exit, and report any unfinished jobs."""
     try:
         interrupt = getattr(sys, "last_value", None)
         if isinstance(interrupt, KeyboardInterrupt) and not session.is_embedded and session.is_open:
@@ -913,7 +920,10 @@ def _at_exit(
 
 
 def _release_and_close(session: Session, inputs: Iterable[StoredInput]) -> None:
-    """Close the session. The inputs that were stored for pipelines stay only if one still runs."""
+    """Release the inputs that were stored for pipelines, and close the session.
+
+    An input is retained only if a pipeline that reads it is still running.
+    """
     try:
         for dataset in list(inputs):
             dataset.release()
@@ -924,20 +934,21 @@ def _release_and_close(session: Session, inputs: Iterable[StoredInput]) -> None:
 def _on_interrupt(
     session: Session, interrupt: BaseException, started: Iterable[JobControl]
 ) -> None:
-    """Handle Ctrl-C while the program was not waiting for a job."""
+    """Handle a Ctrl-C that occurred while the program was not waiting for a job."""
     from map_reduce.client.jobs import interrupts
 
-    # The user cannot wait for the other jobs, such as those of loops.
+    # Report only jobs with a handle. The user cannot wait for the others, such as a loop's jobs.
     with_handles = [job for job in list(started) if job._outlives]
     running = [] if session.is_embedded else interrupts.find_unfinished(with_handles)
     interrupts.handle_interrupt(session, interrupt, running)
 
 
 def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None:
-    """Warn of unfinished jobs of a node in this process, because they end with it."""
+    """Warn about an embedded node's unfinished jobs, which stop when the node does."""
     jobs = session.open_jobs.copy()
     for job in list(started):
-        if not job._outlives:  # the user has no handle to wait for
+        # Skip jobs for which the user has no handle to wait on.
+        if not job._outlives:
             jobs.pop(job.id, None)
     if session.is_embedded and session.is_open and jobs:
         from map_reduce.client.jobs import interrupts
@@ -946,7 +957,7 @@ def _warn_of_unfinished(session: Session, started: Iterable[JobControl]) -> None
 
 
 def _warn_of_unfinished_loops(session: Session, started: Iterable[JobControl]) -> None:
-    """Warn of partly read loops. They end with the session, even on a cluster."""
+    """Warn about partly consumed loops, which stop with the session even on a cluster."""
     streams = [job for job in list(started) if job.is_running and not job._outlives]
     has_calls = any(loop.has_calls for loop in [*session.loops])
     if session.is_open and (has_calls or streams):

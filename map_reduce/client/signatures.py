@@ -1,6 +1,6 @@
-"""The types with which type checkers follow records from the input to the results of a job.
+"""Types that let type checkers infer a job's result types from its input and functions.
 
-Only type checkers import this module, so it costs a script no time.
+Only type checkers import this module, so it has no cost at run time.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ InValue = TypeVar("InValue")
 Key = TypeVar("Key", default=Any)
 Value = TypeVar("Value", default=Any)
 Result = TypeVar("Result", default=dict[str, Any])
-"""What reduce returns. The default applies to several named reducers, which do not determine it."""
+"""The return type of reduce. The default applies to a dict of reducers, where none is inferred."""
 
 Pair: TypeAlias = tuple[Key, Value] | list[Any]
-"""A pair can also be a list, whose two types are unknown."""
+"""A (key, value) pair. It can also be a list, in which case the element types are unknown."""
 
 Map: TypeAlias = Callable[
     [InKey, InValue],
@@ -38,16 +38,17 @@ Map: TypeAlias = Callable[
 Reduce: TypeAlias = (
     Callable[[Key, list[Value]], Result] | Mapping[str, Callable[[Any, list[Any]], Any]]
 )
-"""A reduce function, or several reducers by name."""
+"""A reduce function, or a mapping from names to reducers."""
 
 
 class FrameLike(Protocol):
-    """A data frame, or a table of pyarrow. Its records are not the items that it iterates over."""
+    """A data frame or pyarrow table. Iterating over such an object does not yield its records."""
 
     @property
     def columns(self) -> Any: ...
 
-    def __getitem__(self, key: Any, /) -> Any: ...  # Csv has columns too, but not this
+    # This method excludes ``Csv``, which also has a ``columns`` attribute.
+    def __getitem__(self, key: Any, /) -> Any: ...
 
 
 class ArrowStream(Protocol):
@@ -57,16 +58,16 @@ class ArrowStream(Protocol):
 
 
 Paths: TypeAlias = str | os.PathLike[str] | Sequence[os.PathLike[str]]
-"""Text files: ``map(line_number, line)``."""
+"""Paths of text files, which are mapped as ``map(line_number, line)``."""
 
 Keyed: TypeAlias = Files[InKey, InValue] | JobHandle[InKey, InValue] | Mapping[InKey, InValue]
-"""Inputs whose type names the types of both arguments of map."""
+"""Inputs whose type parameters determine the types of both arguments of map."""
 
 Untyped: TypeAlias = Dataset | FrameLike | ArrowStream | Sequence[StoredInput | Files]
-"""Inputs whose type says nothing about their records."""
+"""Inputs whose record types cannot be inferred statically."""
 
 Mixed: TypeAlias = list[StoredInput | Files | Paths | Mapping[Any, Any] | list[Any]]
-"""Several inputs of different kinds."""
+"""A list of inputs of different kinds."""
 
 
 class JobKeywords(TypedDict, total=False):
