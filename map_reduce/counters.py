@@ -186,13 +186,13 @@ def origin() -> Origin:
         source = _origin_sources.find()
     if source is None:
         return _NO_ORIGIN
-    place = source()
-    if place is None:
+    record_origin = source()
+    if record_origin is None:
         raise UserCodeError(
             "origin() works only inside map; if reduce needs the origin, let map return it with "
             "the value. In a pipeline, call it in a step before any map_batches or group_by"
         )
-    return place
+    return record_origin
 
 
 def providing_origins(source: OriginSource) -> AbstractContextManager[OriginSource]:

@@ -133,10 +133,10 @@ class Files(Generic[_Key, _Record]):
     def __repr__(self) -> str:
         """Include ``repr=False`` fields only if they are set, and never include credentials."""
         values = {
-            one.name: getattr(self, one.name)
-            for one in fields(self)
-            if (one.repr or getattr(self, one.name))
-            and not one.name.startswith(("_", "storage_options"))
+            attribute.name: getattr(self, attribute.name)
+            for attribute in fields(self)
+            if (attribute.repr or getattr(self, attribute.name))
+            and not attribute.name.startswith(("_", "storage_options"))
         }
         for name in ("types", "partitions"):
             if isinstance(values.get(name), tuple):

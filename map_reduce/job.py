@@ -314,7 +314,9 @@ class Options(_KeywordOptions, frozen=True):
     @property
     def caching(self) -> Cache | None:
         """The job's cache settings, or None if it does not use the cache."""
-        return Cache() if self.cache is True else self.cache or None
+        if self.cache is True:
+            return Cache()
+        return self.cache or None
 
     @property
     def skip(self) -> Skip | None:

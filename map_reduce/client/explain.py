@@ -30,8 +30,11 @@ from map_reduce.scheduling.jobs.stats import count_copied
 from map_reduce.scheduling.jobs.tally import NO_TALLY
 from map_reduce.util.plurals import format_count
 
-TIME_SHARE_HIGH, ADVISED_CPU_S_MIN = 0.6, 5.0
-"""There is advice on an activity that takes this share of a job with this much processor time."""
+TIME_SHARE_HIGH = 0.6
+"""Fraction of the workers' time above which an activity gets a performance hint."""
+
+ADVISED_CPU_S_MIN = 5.0
+"""Minimum CPU time of a job for hints about where its time goes."""
 
 PARTITION_SKEW_HIGH = 4.0
 

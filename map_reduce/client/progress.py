@@ -66,7 +66,8 @@ def list_stages(progress: Progress) -> tuple[StageInfo, ...]:
     """Return the stages of a pipeline, or an empty tuple for any other job."""
     has_ended = progress.phase in ENDED
     are_shown = [stage.phase != "skipped" and not stage.is_spare for stage in progress.stages]
-    are_shown = are_shown if any(are_shown) else [True] * len(are_shown)
+    if not any(are_shown):
+        are_shown = [True] * len(are_shown)
     return tuple(
         StageInfo(
             number=number,
