@@ -1,9 +1,9 @@
-"""Pickles the calls of an executor, without the parts that many calls share.
+"""Pickles an executor's calls, factoring out the parts that many calls share.
 
     function, arguments ─┬─ the user's functions, classes and modules ─▶ definitions: a code bundle
                          ├─ the memory of large arrays ────────────────▶ a file each
                          ├─ a large function, such as a ``partial`` ─────▶ a file
-                         └─ all else, also the variables of closures ──▶ the call's own pickle
+                         └─ the rest, including closure variables ─────▶ the call's own pickle
 
 A worker process loads a single code bundle. Each function therefore has its own bundle and its own
 processes. The bundle is rebuilt if a call needs another definition, or if one of its functions
@@ -43,33 +43,35 @@ from map_reduce.shipping.installed_imports import select_packages
 from map_reduce.util.bytecode import global_names
 
 SHARED_BYTES_MIN = 1 << 20
-"""A smaller array travels with each call."""
+"""Minimum size at which an array gets a shared file. A smaller array is sent with each call."""
 
 FUNCTION_BYTES_MAX = 4 << 10
-"""A larger pickle of a function is kept and sent once for all calls that have an equal one."""
+"""Maximum size of a function's pickle that is sent with each call. A larger one is sent once."""
 
 COMPARED_BYTES_MIN = 512
-"""A smaller part of a call takes less memory than the bookkeeping that could share it."""
+"""Minimum size of a part that is deduplicated. Below it, the bookkeeping costs more memory."""
 
 SHARED_PER_CALL_MAX = 64
-"""Each takes a file descriptor in the worker."""
+"""Maximum number of shared files per call. Each one uses a file descriptor in the worker."""
 
 SAMPLED_BYTES = 256
-"""The number of bytes that are sampled to find an earlier array to compare an array with."""
+"""Number of bytes sampled from an array to find an earlier array that may be identical."""
 
 BUNDLES_MAX, DEFINITIONS_MAX = 32, 200
-"""Bounds for a program that makes ever new functions or classes."""
+"""Limits on bundles and on definitions per bundle, for programs that keep creating functions."""
 
 Definitions = Mapping[Hashable, Any]
-"""Functions, classes and modules, by tokens that are made of their ``id``. Under the name of an
-installed package are some of its modules."""
+"""Functions, classes and modules, keyed by tokens derived from their ``id``.
+
+If a key is the name of an installed package, its value is a dict of some of that package's modules.
+"""
 
 
 class SharedFunction(NamedTuple):
-    """The function of many calls, as it was when it was packed.
+    """A function that was pickled once for use in many calls.
 
     Attributes:
-        parts: the objects in it that can change, by their ``id``.
+        parts: the mutable objects that the function holds, keyed by ``id``.
     """
 
     function: Any
@@ -80,13 +82,15 @@ class SharedFunction(NamedTuple):
 
     @property
     def has_state(self) -> bool:
-        """Whether it holds anything that can change."""
+        """Whether the function holds any mutable state."""
         return not self.packed[2]
 
 
 class _JoinedBytes:
-    """Bytes that a waiting call holds in parts, which other calls can hold too. The worker gets
-    them as one ``bytes``."""
+    """A byte string stored as a list of parts, so that queued calls can share some of them.
+
+    It unpickles in the worker as a single ``bytes`` object.
+    """
 
     __slots__ = ("_kept", "_parts")
 
@@ -102,13 +106,14 @@ class _JoinedBytes:
 
 
 class CallPacker:
-    """Packs the calls of one executor. Any thread can use it.
+    """Pickles the calls of one executor. This class is thread-safe.
 
     Args:
-        pickle_code: returns the functions for workers that have these definitions. It also gets the
-            function of the call that needs them.
+        pickle_code: builds the code bundle for a set of definitions. It also receives the function
+            of the call that needs them.
         shares_memmaps: whether :meth:`pack` sends memmaps as references to their files.
-        is_inline: whether the calls are made in this process, and so can use its own functions.
+        is_inline: whether the calls run in this process, and can therefore use the original
+            functions.
     """
 
     def __init__(
@@ -124,13 +129,19 @@ class CallPacker:
             self._call_pickler = _MemmapSharingPickler
         self._pickle_code = pickle_code
         self._lock = threading.Lock()
-        self._bundles: dict[Hashable, CallBundle] = {}  # by the first definition of their calls
+        # Each bundle is keyed by the first definition that its calls need.
+        self._bundles: dict[Hashable, CallBundle] = {}
         self._shared: weakref.WeakValueDictionary[Hashable, SharedBytes]
         self._shared = weakref.WeakValueDictionary()
-        self._latest: tuple[SharedBytes, ...] = ()  # kept, although their calls may have ended
+        # The most recently used shared files, which are kept alive even after their calls finish.
+        self._latest: tuple[SharedBytes, ...] = ()
 
     def pack(self, call: tuple[Any, ...]) -> tuple[PackedCall, ItemNeeds]:
-        """Return a call as it is now. Raises InputTypeError, FunctionError or ConfigError."""
+        """Pickle a call in its current state, and return it with its dependencies.
+
+        Raises:
+            InputTypeError, FunctionError, ConfigError: the call cannot be sent to the workers.
+        """
         values = call[0], *_split_arguments(*call[1:])
         (head, *tail), pickler = _dump_or_explain(call, *values, kind=self._call_pickler)
         shared: dict[SharedBytes, None] = {}
@@ -142,7 +153,7 @@ class CallPacker:
         return with_submit_time((function, arguments)), needs
 
     def pack_function(self, function: Any) -> SharedFunction:
-        """Return a function for many calls. Raises InputTypeError."""
+        """Pickle a function once for many calls. Raise InputTypeError if that fails."""
         (data,), pickler = _dump_or_explain((function, (), {}), function, kind=self._map_pickler)
         shared: dict[SharedBytes, None] = {}
         with self._lock:
@@ -156,7 +167,7 @@ class CallPacker:
     def pack_arguments(
         self, function: SharedFunction, arguments: tuple[Any, ...]
     ) -> tuple[PackedCall, ItemNeeds]:
-        """Return a call of a shared function. Raises as :meth:`pack`."""
+        """Pickle one call of a shared function. This raises the same errors as :meth:`pack`."""
         call: tuple[Any, ...] = function.function, arguments, {}
         shared = dict.fromkeys(function.shared)
         if PLAIN_TYPES.issuperset(map(type, arguments)):
@@ -166,7 +177,9 @@ class CallPacker:
         values = _split_arguments(arguments, {})
         pickles, pickler = _dump_or_explain(call, *values, kind=self._map_pickler)
         if function.parts and not function.parts.keys().isdisjoint(pickler.memo.copy()):
-            return self.pack(call)  # the function and its arguments must go on sharing an object
+            # The function and its arguments share a mutable object. Pickle them together to
+            # preserve that.
+            return self.pack(call)
         with self._lock:
             packed = [self._keep_inline(pickles), self._keep_buffers(pickler, shared), False]
             definitions = {**function.definitions, **pickler.definitions}
@@ -174,7 +187,7 @@ class CallPacker:
         return with_submit_time((function.packed, packed)), needs
 
     def list_bundles(self) -> list[tuple[Definitions, CodeBytes]]:
-        """Return the definitions that later calls would use, each with its pickle."""
+        """Return the definitions and pickled code of each bundle that later calls would use."""
         with self._lock:
             return [(bundle.definitions, bundle.code) for bundle in self._bundles.values()]
 
@@ -185,7 +198,7 @@ class CallPacker:
         return kept.name
 
     def _keep_inline(self, parts: Sequence[bytes | memoryview]) -> bytes | _JoinedBytes:
-        """Return the bytes of these parts, to be sent with their call."""
+        """Join the parts for sending inline with their call, deduplicating the large ones."""
         if max(map(len, parts)) < COMPARED_BYTES_MIN:
             return b"".join(parts)
         return _JoinedBytes(
@@ -209,13 +222,16 @@ class CallPacker:
         return ItemNeeds(self._find_bundle(definitions, function).code, tuple(shared))
 
     def _share(self, buffer: bytes | memoryview) -> SharedBytes:
-        """A sample of the bytes finds the latest object with that sample. If that is another one,
-        a checksum finds an earlier one."""
+        """Return a ``SharedBytes`` with the buffer's content, reusing an existing one if possible.
+
+        The lookup first tries the latest object with the same sampled bytes. If its content
+        differs, a checksum is used to find an earlier object.
+        """
         sample = len(buffer), bytes(buffer[:: len(buffer) // SAMPLED_BYTES + 1])
         known = self._shared.get(sample)
         if known is None:
             known = SharedBytes(bytes(buffer))
-        elif not known.data.startswith(buffer):  # == would be far slower
+        elif not known.data.startswith(buffer):  # startswith() is much faster than == here
             known = self._shared.get(checksum := (len(buffer), zlib.crc32(buffer)))
             if known is None or not known.data.startswith(buffer):
                 known = self._shared[checksum] = SharedBytes(bytes(buffer))
@@ -239,7 +255,7 @@ class CallPacker:
 
 
 class CallBundle:
-    """Pickled definitions, and the values that the globals of their functions had then."""
+    """Pickled definitions, and the values of their functions' globals at the time of pickling."""
 
     def __init__(self, definitions: Definitions, code: CodeBytes) -> None:
         self.definitions = definitions
@@ -259,7 +275,10 @@ class CallBundle:
 
 
 class CallPickler(ArrayPickler):
-    """Refers to the user's functions, classes and modules by tokens, and collects them."""
+    """A pickler that replaces the user's functions, classes and modules with tokens.
+
+    The replaced objects are collected in ``definitions``.
+    """
 
     def __init__(self, file: Any) -> None:
         super().__init__(file)
@@ -276,7 +295,7 @@ class CallPickler(ArrayPickler):
         return reduced
 
     def _note_package(self, module: str) -> None:
-        """Let the bundle import what is pickled by name. Nodes can then import it ahead."""
+        """Make the bundle import a module that is pickled by name, so nodes can preload it."""
         for package in select_packages(sys.modules.keys() & {module}, is_sent=lambda _: False):
             self.definitions.setdefault(package, {})[module] = sys.modules[module]
 
@@ -294,7 +313,7 @@ class CallPickler(ArrayPickler):
         return self._refer(value)
 
     def function_by_value(self, function: types.FunctionType) -> Any:
-        """Of a lambda or an inner function, only the code with its globals is a definition."""
+        """Pickle a lambda or inner function. Only its code and globals go into the bundle."""
         code = function.__code__
         namespace = function.__globals__
         token = id(code), id(namespace)
@@ -324,10 +343,11 @@ class _MemmapSharingPickler(CallPickler):
 
 
 class _InlinePickler(CallPickler):
-    """Copies data as for a worker, but refers to memmaps and to all that can be called."""
+    """A pickler for inline mode. It copies data, but passes memmaps and callables by reference."""
 
     def reducer_override(self, value: Any) -> Any:
-        is_batch = type(value).__module__ == "joblib.parallel"  # it holds calls with their data
+        # A joblib batch is callable, but it holds the calls' data, which must be copied.
+        is_batch = type(value).__module__ == "joblib.parallel"
         is_function = callable(value) and value is not find_definition and not is_batch
         if is_function or isinstance(value, getattr(sys.modules.get("numpy"), "memmap", ())):
             return self._refer(value)
@@ -335,8 +355,11 @@ class _InlinePickler(CallPickler):
 
 
 def _split_arguments(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> list[Any]:
-    """Return the values to pickle one after another: each argument that can be large, and then all
-    arguments together. That last pickle only refers to the earlier ones."""
+    """Return the values to pickle in sequence for a call's arguments.
+
+    These are each potentially large argument, and then all arguments together. The last pickle only
+    refers back to the large arguments.
+    """
     large = (
         value
         for value in (*arguments, *keywords.values())
@@ -346,14 +369,15 @@ def _split_arguments(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> li
 
 
 def _is_defined_by_script(value: Any) -> bool:
-    """Whether a ``def`` or ``class`` at the top of the script has made it, with any decorators."""
+    """Return whether the value is a top-level ``def`` or ``class`` of the script, even if
+    decorated."""
     if getattr(value, "__module__", None) not in MAIN_NAMES:
         return False
     return vars(sys.modules["__main__"]).get(getattr(value, "__qualname__", "")) is value
 
 
 def _has_no_state(function: Any) -> bool:
-    """Whether no call can change this function for later ones, other than through globals."""
+    """Return whether the function has no state that a call could modify, apart from globals."""
     if type(function) is partial:
         bound = (*function.args, *function.keywords.values())
         return PLAIN_TYPES.issuperset(map(type, bound)) and _has_no_state(function.func)
@@ -366,14 +390,14 @@ def _has_no_state(function: Any) -> bool:
 
 
 def _list_changeable(pickler: CallPickler) -> dict[int, Any]:
-    """Return the objects that were pickled by value and can change, by their ``id``."""
+    """Return the mutable objects that the pickler has pickled by value, keyed by ``id``."""
     constant = str, bytes, tuple, type, types.FunctionType, types.BuiltinFunctionType
     memo = pickler.memo.copy()
     return {id_: value for id_, (_, value) in memo.items() if not isinstance(value, constant)}
 
 
 def _dump(*values: Any, kind: type[CallPickler] = CallPickler) -> tuple[list[bytes], CallPickler]:
-    """Return a pickle of each value. Each can refer to the objects of the earlier ones."""
+    """Pickle each value separately, with a shared memo so that it can refer to earlier values."""
     with io.BytesIO() as file:
         pickler = kind(file)
         pickles = []
@@ -392,7 +416,8 @@ def _dump_or_explain(
         return _dump(*values, kind=kind)
     except MemoryError:
         raise
-    except Exception as error:  # a user's __reduce__ can raise anything
+    except Exception as error:
+        # A user's __reduce__ can raise any exception.
         raise InputTypeError(_explain(call, error)) from error
 
 

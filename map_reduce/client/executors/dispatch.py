@@ -13,8 +13,8 @@ that function get the error, and the others move to a new run. Any other failure
 running futures, and the next batch starts a new run. Only a failing initializer breaks the
 executor.
 
-A run can also end unnoticed while it is idle, if its job is cancelled or its cluster is restarted.
-The batches that were added after its last contact with a node then go to a new run.
+An idle run can also stop unnoticed, if its job is cancelled or its cluster is restarted. Batches
+that were added after the run's last contact with a node are then moved to a new run.
 
 A ``Pool`` differs in one respect: cancelling its job fails all its calls, including later ones.
 """
@@ -54,28 +54,29 @@ from map_reduce.system import processes
 from map_reduce.util.user_warnings import prepare_warning
 
 BATCHES_PER_SLOT = 2
-"""One runs, and one waits for the slot."""
+"""Number of batches in flight per slot: one running, and one waiting for the slot."""
 
 BATCH_S = 0.01
-"""About how long a batch of quick calls takes, if each has a future."""
+"""Target duration of a batch of fast calls that each have their own future."""
 
 PACERS_MAX = 256
 
 TURN_S = 0.1
-"""How soon the receiver notices an abort, and how often the progress bar is drawn."""
+"""Polling interval at which the receiver checks for an abort and the progress bar is redrawn."""
 
 
 class _CallQueue:
-    """The waiting calls of one kind, each range with its number in the order of submission."""
+    """The queued calls of one kind. Each range is stored with its submission sequence number."""
 
     def __init__(self) -> None:
         self.ranges: deque[tuple[int, CallRange, ItemNeeds]] = deque()
         self.calls = 0
-        self.shares: list[int] = []  # of the next batches: equal, so that their slots end together
+        # The sizes of the next batches. They are equal, so that the slots finish together.
+        self.shares: list[int] = []
 
 
 class _SentCalls:
-    """A batch. ``missing``: how many of its calls lack an outcome."""
+    """A batch of calls in flight. ``missing`` is the number of calls that have no outcome yet."""
 
     def __init__(self, ranges: list[CallRange], needs: ItemNeeds, pacer: BatchPacer) -> None:
         self.ranges = ranges
@@ -86,7 +87,7 @@ class _SentCalls:
         self.sent_s = time.monotonic()
 
     def select(self, start: int, end: int) -> Iterator[CallRange]:
-        """Yield its calls from number ``start`` up to ``end``."""
+        """Yield the batch's calls from index ``start`` up to, but not including, ``end``."""
         offset = 0
         for one in self.ranges:
             if offset < end and start < offset + len(one.calls):
@@ -104,16 +105,20 @@ class _SentCalls:
 
 
 class CallDispatcher(BaseDispatcher):
-    """The calls of one executor. Its two threads run from the first call until after ``close``.
+    """Queues, batches and sends the calls of one executor, and delivers their outcomes.
+
+    The sender and receiver threads start with the first call, and run until after ``close``.
 
     Args:
-        job: has the name and the options of its runs.
+        job: provides the name and options for the dispatcher's runs.
     """
 
     def __init__(self, context: LoopContext, job: Job, pool: PoolArguments) -> None:
         self.session = context.session
         self._context = context
-        self._warn = prepare_warning()  # the receiver's stack has no line of the user
+        # Capture the user's source line now, because the receiver thread's stack has no user
+        # frames.
+        self._warn = prepare_warning()
         self._job = job
         self._workers_max = pool.workers_max
         self._prints_here = pool.prints_here
@@ -124,19 +129,23 @@ class CallDispatcher(BaseDispatcher):
         self._slots = 1
         self._round_trip_s = 0.0
 
-        self._run_lock = threading.Lock()  # held until a batch that is sent counts as running
+        # The sender holds this lock until the batch that it sends is recorded in ``_running``.
+        self._run_lock = threading.Lock()
         self._run: LoopRun | None = None
 
-        lock = threading.Lock()  # for the rest; never held while ``_run_lock`` is taken
+        # This lock guards the attributes below. Never acquire ``_run_lock`` while holding it.
+        lock = threading.Lock()
         self._can_send = threading.Condition(lock)
         self._can_receive = threading.Condition(lock)
         self._queues: dict[Hashable, _CallQueue] = {}
-        self._pacers: dict[Hashable, BatchPacer] = {}  # of the queues
-        self._running: dict[int, _SentCalls] = {}  # by the numbers of their first items
+        self._pacers: dict[Hashable, BatchPacer] = {}  # same keys as _queues
+        self._running: dict[int, _SentCalls] = {}  # keyed by the number of the first item
         self._added = self._ended = 0
         self._is_all_sent = self._is_interrupted = False
-        self._abort_error: Exception | None = None  # for all calls that run
-        self._ctrl_c_count = math.inf  # when the latest call was added
+        # After an abort, the error to set on all running calls.
+        self._abort_error: Exception | None = None
+        # The number of Ctrl-C presses at the time when the latest call was added.
+        self._ctrl_c_count = math.inf
         _DISPATCHERS.add(self)
 
     @property
@@ -146,12 +155,14 @@ class CallDispatcher(BaseDispatcher):
 
     @property
     def has_calls(self) -> bool:
-        """Whether calls are still to be finished. Each one counts as ended before its caller can
-        have its outcome."""
+        """Whether any calls are unfinished.
+
+        A call is counted as finished before its outcome is delivered to the caller.
+        """
         return self._ended < self._added and self._abort_error is None
 
     def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
-        """Queue calls. Those of one ``kind`` are expected to take about the same time."""
+        """Queue calls. Calls of the same ``kind`` are expected to take about equally long."""
         with self._can_send:
             self.check_open()
             self._ctrl_c_count = interrupts.CTRL_C.count(BATCH_S if self._queues else 0.0)
@@ -174,7 +185,7 @@ class CallDispatcher(BaseDispatcher):
                     thread.start()
 
     def close(self, *, cancels: bool = False) -> None:
-        """Take no more calls. ``cancels``: also drop those that are not running."""
+        """Stop accepting calls. If ``cancels`` is true, also cancel the calls still queued."""
         dropped: list[CallRange] = []
         with self._can_send:
             self.is_open = False
@@ -192,16 +203,16 @@ class CallDispatcher(BaseDispatcher):
                 calls.fail(self._broken)
 
     def abort(self, error: Exception | None = None) -> None:
-        """Close, and end the running calls too, with this error or as cancelled."""
+        """Close the dispatcher, and fail running calls with ``error`` or a cancellation error."""
         self._abort_error = self._abort_error or error or _describe_stop()
         self.close(cancels=True)
 
     def interrupt(self) -> None:
-        """End the call that each worker is making. All others are still made."""
+        """Abort the call that each worker is currently running. All other calls still run."""
         self._is_interrupted = bool(self._running)
 
     def wait(self) -> None:
-        """After ``close``, wait until all futures are done and the run has ended."""
+        """After ``close``, wait until all futures are done and the run has finished."""
         try:
             with self._bar as bar:
                 for thread in self._threads:
@@ -230,10 +241,11 @@ class CallDispatcher(BaseDispatcher):
                 batch = self._take_batch()
             if batch.count:
                 self._send(batch)
-            del batch  # it can be large
+            # Free the batch, which can be large, before waiting for the next one.
+            del batch
 
     def _take_batch(self) -> _SentCalls:
-        """Take the oldest call, and some that follow in its queue. Call with the lock held."""
+        """Build a batch from the oldest call and those queued behind it. Hold the lock to call."""
         key, queue = min(self._queues.items(), key=lambda pair: pair[1].ranges[0][0])
         if len(self._pacers) > PACERS_MAX:
             self._pacers.clear()
@@ -242,7 +254,8 @@ class CallDispatcher(BaseDispatcher):
         batch_s = BATCH_S
         if first.recipient.takes_long_batches:
             batch_s = choose_batch_s(time.monotonic() - self._busy_since_s)
-        share = queue.calls // (BATCHES_PER_SLOT * self._slots)  # so that few calls go singly
+        # Spread the queue over all slots, so that a small number of calls is sent one at a time.
+        share = queue.calls // (BATCHES_PER_SLOT * self._slots)
         if first.recipient.waits_for_all:
             queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
             share = queue.shares.pop()
@@ -251,7 +264,9 @@ class CallDispatcher(BaseDispatcher):
         ranges = list[CallRange]()
         size_bytes = 0
         end = self._added
-        if self._workers_max == 1:  # a single worker makes the calls in their order
+        # A single worker must run the calls in submission order, so stop at the oldest call of any
+        # other queue.
+        if self._workers_max == 1:
             others = (other.ranges[0][0] for other in self._queues.values() if other is not queue)
             end = min(others, default=end)
         while (
@@ -283,7 +298,7 @@ class CallDispatcher(BaseDispatcher):
     def _send(self, batch: _SentCalls) -> None:
         try:
             self._add_to_run(batch)
-        except Exception as error:  # noqa: BLE001  no future may be left without an end
+        except Exception as error:  # noqa: BLE001  every future must be completed
             self._fail(batch.ranges, error)
 
     def _add_to_run(self, batch: _SentCalls) -> None:
@@ -321,10 +336,10 @@ class CallDispatcher(BaseDispatcher):
                     self._interrupt_run(run)
                 else:
                     self._receive(run)
-            except Exception as error:  # noqa: BLE001  no future may be left without an end
+            except Exception as error:  # noqa: BLE001  every future must be completed
                 self._abort_run(run, error)
         if run is not None and (state := run.finish()) is not None:
-            # The futures have the errors of skipped calls.
+            # Do not warn about skipped calls, because their futures already hold the errors.
             self._context.report_end(state, {left_out_subject(run.id)}, self._warn)
 
     def _receive(self, run: LoopRun) -> None:
@@ -336,14 +351,15 @@ class CallDispatcher(BaseDispatcher):
                 self._can_send.notify()
         for outcomes in arrived:
             values = run.unpickle(outcomes)
-            if values and isinstance(values[0], BrokenExecutor):  # see workers/preparation.py
+            # This result means that the initializer has failed (``workers/preparation.py``).
+            if values and isinstance(values[0], BrokenExecutor):
                 self._broken = values[0]
                 self.abort(values[0])
                 return
             self._complete(outcomes, values)
 
     def _close_run(self, run: LoopRun) -> list[_SentCalls]:
-        """End a run, and return its batches that lack outcomes, the oldest first."""
+        """Close a run, and return its unfinished batches, oldest first."""
         with self._run_lock, self._can_send:
             run.close()
             self._run, batches, self._running = None, [*self._running.values()], {}
@@ -375,7 +391,8 @@ class CallDispatcher(BaseDispatcher):
                 self._fail(batch.list_unanswered(), error)
 
     def _complete(self, outcomes: ItemOutcomes, values: list[Any]) -> None:
-        with self._run_lock, self._can_send:  # the sender may not have noted these calls yet
+        # Take ``_run_lock`` too, because the sender may not have recorded this batch yet.
+        with self._run_lock, self._can_send:
             first = max(first for first in self._running if first <= outcomes.first)
             batch = self._running[first]
             batch.pacer.note_outcomes(outcomes)
@@ -415,8 +432,11 @@ def _describe_skipped(bad: BadRecord | None) -> Exception:
 
 
 def finish_executors(session: Session | None = None, *, aborts: bool = False) -> bool:
-    """End the executors that were not shut down: those of a session, or all. Returns whether they
-    had unfinished calls."""
+    """Shut down the remaining executors, and return whether any of them had unfinished calls.
+
+    With a ``session``, this applies to its executors and pools. Otherwise, it applies to the
+    executors of all sessions, but not to pools.
+    """
     dispatchers = [
         one
         for one in [*_DISPATCHERS]
@@ -437,6 +457,7 @@ def _finish_at_exit() -> None:
 _DISPATCHERS: weakref.WeakSet[CallDispatcher] = weakref.WeakSet()
 processes.at_fork(after_in_child=_DISPATCHERS.clear)
 
-# As the standard pools do: a handler of atexit would come too late to start threads.
-with contextlib.suppress(RuntimeError):  # the interpreter is exiting already
+# Use the same hook as the standard pools, because an atexit handler runs too late to start threads.
+# Registration raises a RuntimeError if the interpreter is already exiting.
+with contextlib.suppress(RuntimeError):
     threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]

@@ -1,7 +1,7 @@
-"""Implements ``server.executor``: a ``concurrent.futures.Executor`` on borrowed workers.
+"""Implements ``server.executor``, a ``concurrent.futures.Executor`` on the server's workers.
 
 ``submit`` pickles a call (``call_pickling.py``), and ``dispatch.py`` sends it and completes its
-future. Each call is an item of a loop whose function makes calls
+future. Each call becomes an item of a loop whose function executes that call
 (``execution/loops/submitted_calls.py``).
 """
 
@@ -45,16 +45,17 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 RANGE_CALLS = 4096
-"""The number of items of a collection that are queued at a time."""
+"""Number of items from a collection that ``map`` queues at a time."""
 
 _ARRAY_PACKAGES = frozenset(("array", "numpy", "pandas", "polars", "pyarrow"))
-"""Their arrays and columns hold all their items, as a list does."""
+"""Packages whose arrays and columns hold all their items in memory, as a list does."""
 
 _REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max", "on_bad_record")
 
 
 def check_call_options(options: Options | None, method: str) -> Options:
-    """Return the options of an executor's job. Raises ConfigError."""
+    """Validate an executor's options, and return those for its job. Raise ConfigError if
+    invalid."""
     options = without_time_limit(options)
     defaults = Options()
     for name in _REFUSED_OPTIONS:
@@ -63,12 +64,15 @@ def check_call_options(options: Options | None, method: str) -> Options:
                 f"{method} does not support the option {name}, because its calls are independent "
                 "of each other; use server.map(function, items) instead"
             )
-    return replace(options, on_bad_record="skip")  # a call that ends its worker fails alone
+    # Skip bad records, so that a call that kills its worker does not fail the other calls.
+    return replace(options, on_bad_record="skip")
 
 
 class ClusterExecutor(concurrent.futures.Executor):
-    """An executor that runs calls on all workers. Create one with
-    :meth:`ServerInterface.executor`."""
+    """An executor that runs calls on all workers.
+
+    Create one with :meth:`ServerInterface.executor`.
+    """
 
     def __init__(
         self,
@@ -97,7 +101,7 @@ class ClusterExecutor(concurrent.futures.Executor):
 
     @property
     def _max_workers(self) -> int:
-        """The size of the pool. Dask and other libraries read it from the standard pools."""
+        """The pool size. Dask and other libraries read this attribute of the standard executors."""
         return self._pool.workers_max or self._session.capacity()[0]
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -233,19 +237,21 @@ class ClusterExecutor(concurrent.futures.Executor):
         self.shutdown()
 
     def _is_outdated(self) -> bool:
-        """Whether anything has changed that its functions have taken along to the workers."""
+        """Return whether any state shipped to the workers with the functions has since changed."""
         try:
             return self._session.inline is None and any(
                 pickle_functions(self._create_job(definitions), private=self._session.is_private)
                 != code.data
                 for definitions, code in self._packer.list_bundles()
             )
-        except FunctionError:  # a call that needs this function reports it
+        except FunctionError:
+            # The error is reported by the next call that needs this function.
             return True
 
 
 def _can_run_user_code(iterable: Iterable[Any]) -> bool:
-    """Whether reading an item could change an object of the script, as a generator can."""
+    """Return whether iterating could run code that modifies the script's objects, as in a
+    generator."""
     kind = type(iterable)
     is_array = isinstance(iterable, Sized) and kind.__module__.partition(".")[0] in _ARRAY_PACKAGES
     return not (keeps_its_items(iterable) or is_array or kind in (repeat, count))
@@ -254,7 +260,10 @@ def _can_run_user_code(iterable: Iterable[Any]) -> bool:
 def _yield_buffered(
     ahead: deque[Future[T]], later: Iterator[Future[T]], deadline_s: float | None
 ) -> Iterator[T]:
-    """Yield the results in order, and submit a call for each. An early end cancels the others."""
+    """Yield the futures' results in order, and submit one more call for each result.
+
+    If the iteration stops early, the pending calls are cancelled.
+    """
     try:
         while ahead:
             ahead += islice(later, 1)
@@ -266,7 +275,7 @@ def _yield_buffered(
 
 
 def _without_process_settings(pool: PoolArguments) -> PoolArguments:
-    """Return the arguments for calls in the script, where the initializer runs only once."""
+    """Adapt the pool's arguments to inline mode, where the initializer runs only once."""
     if pool.preparation is None or pool.preparation.initializer is None:
         return pool._replace(preparation=None)
     initializer = cache(pool.preparation.initializer)
@@ -284,7 +293,7 @@ def _create_job(name: str, options: Options, pool: PoolArguments, definitions: D
 
 
 def create_loop_job(name: str, options: Options, function: Callable[[Any], Any]) -> Job:
-    """Return the job of a loop whose items are calls, which this function makes."""
+    """Create the job for a loop whose items are calls, which ``function`` executes."""
     loop = LoopFunction(function, StepLabel(1, "submit()"))
     return Job(loop, loop, None, name, options)
 
@@ -297,7 +306,11 @@ def pickle_definitions(
     function: object,
     separate: SeparateBuffers | None = None,
 ) -> CodeBytes:
-    """``function`` is checked for packages; the others are arguments, which may never be called."""
+    """Pickle the code bundle for a set of definitions.
+
+    Only ``function`` is checked for required packages. The other definitions come from arguments,
+    which may never be called.
+    """
     try:
         code, avoided = pickle_code(session, create_job(definitions), function, separate=separate)
     except FunctionError:
@@ -313,12 +326,15 @@ def pickle_definitions(
 
 
 def kind_of(function: Any) -> str:
-    """Return a name that calls of about the same length share."""
+    """Return the function's name, which is used to group calls of similar duration."""
     function = function.func if isinstance(function, partial) else function
     return str(getattr(function, "__qualname__", type(function)))
 
 
 def _close_in_a_thread(dispatcher: CallDispatcher | InlineDispatcher) -> None:
-    """Any thread can run the garbage collector, even one that holds the dispatcher's lock."""
+    """Close the dispatcher in a new thread when its executor is garbage collected.
+
+    Any thread can run the garbage collector, even one that holds the dispatcher's lock.
+    """
     if dispatcher.is_open:
         threading.Thread(target=dispatcher.close, name="map-reduce-close").start()

@@ -21,8 +21,11 @@ from map_reduce.system import signals
 
 
 class InlineDispatcher(BaseDispatcher):
-    """Takes the place of a ``CallDispatcher``. A run makes one call at a time, so calls of other
-    threads, and calls that a call submits, get further runs."""
+    """Replaces ``CallDispatcher`` in inline mode, and runs each call in the submitting thread.
+
+    A run makes one call at a time, so calls from other threads and nested calls get additional
+    runs.
+    """
 
     has_seen_ctrl_c = False
 
@@ -32,12 +35,13 @@ class InlineDispatcher(BaseDispatcher):
         self._idle_runs: list[LoopRun] = []
 
     def add(self, calls: CallRange, needs: ItemNeeds, kind: str) -> None:
-        """Make the calls, and give their outcomes to their recipient."""
+        """Run the calls, and deliver their outcomes to the recipient."""
         self.check_open()
         calls.recipient.begin()
         for number, call in enumerate(calls.calls, calls.first):
             outcome = self._broken or self._make_call(call, needs)
-            if isinstance(outcome, BrokenExecutor):  # see workers/preparation.py
+            # This outcome means that the initializer has failed (``workers/preparation.py``).
+            if isinstance(outcome, BrokenExecutor):
                 self._broken = outcome
             elif type(outcome) is tuple and (own := take_error(outcome[0])) is not None:
                 remove_library_frames(own)
@@ -45,7 +49,7 @@ class InlineDispatcher(BaseDispatcher):
             calls.recipient.take(number, [outcome])
 
     def close(self, *, cancels: bool = False) -> None:
-        """Take no more calls."""
+        """Stop accepting calls, and finish the idle runs."""
         self.is_open = False
         while (run := self._take_idle_run()) is not None:
             state = run.finish()
@@ -57,7 +61,7 @@ class InlineDispatcher(BaseDispatcher):
         self.close()
 
     def interrupt(self) -> None:
-        """Do nothing: Ctrl-C has ended the call itself."""
+        """Do nothing, because Ctrl-C has already interrupted the call itself."""
 
     def wait(self) -> None:
         """Do nothing: all futures are done."""

@@ -1,4 +1,4 @@
-"""Detects a Ctrl-C that the script caught. The terminal's signal does not reach workers.
+"""Detects a Ctrl-C that the script caught. The terminal does not send the signal to workers.
 
 Python writes the number of each signal to its wakeup descriptor. The signal handler is left
 unchanged, because ``asyncio.run`` and others install their own only if they find the default one.
@@ -17,7 +17,7 @@ from map_reduce.system import processes
 
 
 class _SignalCounter:
-    """Counts ``SIGINT``. Only the main thread can begin and end that."""
+    """Counts ``SIGINT`` signals. Only the main thread can start and stop the counting."""
 
     def __init__(self) -> None:
         self._sockets: tuple[socket.socket, ...] = ()
@@ -26,7 +26,7 @@ class _SignalCounter:
         self._read_s = 0.0
 
     def watch(self) -> None:
-        """Count from now on, unless the script has a handler or a wakeup descriptor of its own."""
+        """Start counting, unless the script has its own signal handler or wakeup descriptor."""
         if not (_is_main_thread() and has_default_handler()):
             return
         if not self._sockets:
@@ -36,7 +36,7 @@ class _SignalCounter:
         _replace_descriptor(-1, self._sockets[1].fileno())
 
     def unwatch(self) -> None:
-        """Close the sockets, unless other code has replaced the descriptor and can restore it."""
+        """Close the sockets, unless other code has replaced our descriptor and may restore it."""
         if not (self._sockets and _is_main_thread()):
             return
         if _replace_descriptor(self._sockets[1].fileno(), -1):
@@ -46,17 +46,22 @@ class _SignalCounter:
                 self._sockets = ()
 
     def count(self, age_s_max: float = 0.0) -> int:
-        """Return the number of signals. It can be so old, which saves a system call."""
+        """Return the number of ``SIGINT`` signals received so far.
+
+        To save a system call, the result can be up to ``age_s_max`` seconds old.
+        """
         if time.monotonic() - self._read_s < age_s_max:
             return self._count
         self._read_s = time.monotonic()
-        with self._lock, suppress(OSError):  # nothing more has arrived
+        # The non-blocking recv() raises an OSError once the socket is drained.
+        with self._lock, suppress(OSError):
             while self._sockets and (numbers := self._sockets[0].recv(4096)):
                 self._count += numbers.count(signal.SIGINT)
         return self._count
 
     def forget(self) -> None:
-        """Keep the signals of a forked child apart from those of its parent."""
+        """Reset the counter's sockets in a forked child, so its signals do not count in the
+        parent."""
         self._lock = threading.RLock()
         self.unwatch()
         self._sockets = ()
@@ -67,12 +72,12 @@ processes.at_fork(after_in_child=CTRL_C.forget)
 
 
 def has_default_handler() -> bool:
-    """Whether Ctrl-C raises a KeyboardInterrupt."""
+    """Return whether ``SIGINT`` has its default handler, which raises KeyboardInterrupt."""
     return signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
 def is_being_handled() -> bool:
-    """Whether this thread handles a KeyboardInterrupt, or an exception that has followed one."""
+    """Return whether this thread is handling a KeyboardInterrupt, or an error chained to one."""
     error = sys.exc_info()[1]
     seen = set[int]()
     while error is not None and not isinstance(error, KeyboardInterrupt) and id(error) not in seen:
@@ -86,9 +91,13 @@ def _is_main_thread() -> bool:
 
 
 def _replace_descriptor(old: int, new: int) -> bool:
-    """Return whether ``old`` was in place. Python only reveals that by replacing it."""
+    """Replace the wakeup descriptor with ``new`` if it is ``old``, and return whether it was.
+
+    Python reveals the current descriptor only by replacing it, so any other one is then restored.
+    """
     present = None
-    with suppress(OSError, ValueError):  # its owner has closed it
+    # Restoring a descriptor fails if its owner has already closed it.
+    with suppress(OSError, ValueError):
         if (present := signal.set_wakeup_fd(new, warn_on_full_buffer=False)) != old:
             signal.set_wakeup_fd(present, warn_on_full_buffer=False)
     return present == old

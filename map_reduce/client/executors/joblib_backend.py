@@ -18,17 +18,18 @@ from map_reduce.job import Options
 from map_reduce.util.user_warnings import warn
 
 _FOR_JOBLIB = ("prefer", "require", "verbose", "context")
-"""Arguments that joblib has acted on, or that it adds by itself."""
+"""Arguments that joblib has already handled, or that it adds itself."""
 
 _HONOURED = {"max_nbytes": (None, 1 << 20), "mmap_mode": (None, "r", "c"), "temp_folder": (None,)}
-"""The values of joblib's arguments for large arrays that agree with how these travel."""
+"""For each of joblib's large-array arguments, the values compatible with how we send arrays."""
 
 
 class _JobCountError(ConfigError, ValueError):
-    """Code for joblib's own backends catches it too."""
+    """An invalid ``n_jobs``. It is also a ValueError, which code for joblib's backends expects."""
 
 
-_JobCountError.__name__ = ConfigError.__name__  # programs record errors by this name
+# Keep the public class name, because programs log errors by that name.
+_JobCountError.__name__ = ConfigError.__name__
 
 
 class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
@@ -42,7 +43,8 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
     def __init__(self, context: LoopContext, options: Options, **keywords: Any) -> None:
         super().__init__(**keywords)
-        self._context = context._replace(show_progress=False)  # only joblib knows the total
+        # Show no progress bar, because only joblib knows the total number of calls.
+        self._context = context._replace(show_progress=False)
         self._options = options
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -54,10 +56,11 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
             return n_jobs
         self._context.session.check_usable()
         slots = self._context.session.capacity()[0]
-        return max(2, slots + 1 + (n_jobs or -1))  # with 1, joblib would call in this process
+        # Return at least 2, because with 1 joblib would run the calls in this process.
+        return max(2, slots + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **_: Any) -> int:
-        """Hand over to a backend for this ``Parallel`` alone, since several can run at a time."""
+        """Delegate to a new backend for this ``Parallel``, as several can run concurrently."""
         own = _BackendOfParallel(
             context=self._context,
             options=self._options,
@@ -69,10 +72,10 @@ class JoblibBackend(ParallelBackendBase):  # type: ignore[misc]
 
 
 class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc]
-    """The backend of one ``Parallel``. joblib configures it before each use."""
+    """The backend for a single ``Parallel`` object. joblib configures it before each use."""
 
     def _new_executor(self) -> ClusterExecutor:
-        """It starts nothing before its first call."""
+        """Create an executor. It starts no work until its first call is submitted."""
         is_local = self._context.session.is_private
         return ClusterExecutor(
             self._context, self._options, "joblib", self._pool, shares_memmaps=is_local
@@ -98,7 +101,7 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
         return effective
 
     def start_call(self) -> None:
-        """Let a ``Parallel`` that is used again keep its workers only if their globals are ours."""
+        """Replace the workers of a reused ``Parallel`` if the script's globals have changed."""
         if self._executor._is_outdated():
             self._executor.shutdown()
             self._executor = self._new_executor()
@@ -106,19 +109,24 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
     def submit(self, func: Callable[[], Any], callback: Any = None) -> Future[Any]:
         try:
             future = self._executor.submit(func)
-        except Exception as error:  # noqa: BLE001  joblib submits in callbacks, which would lose it
+        except Exception as error:  # noqa: BLE001
+            # joblib also submits from callbacks, where a raised exception would be lost.
             future = Future()
             future.set_exception(error)
         if callback is not None and self._context.session.inline is not None:
-            future.result()  # joblib would drop the frames of an error, and debuggers need them
+            # Raise any error here. joblib would discard its frames, and debuggers need them.
+            future.result()
             self._call_back(partial(callback, future))
         elif callback is not None:
             future.add_done_callback(callback)
         return future
 
     def _call_back(self, callback: Callable[[], object]) -> None:
-        """Call back for a call that has ended already. Each callback submits the next call, so
-        they take turns here. Otherwise they would nest as deep as the input is long."""
+        """Run the callback of an already finished call, without recursion.
+
+        Each callback submits the next call. Unless callbacks were queued here, the stack would grow
+        with the length of the input.
+        """
         self._callbacks.append(callback)
         if len(self._callbacks) == 1:
             try:

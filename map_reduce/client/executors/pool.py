@@ -1,10 +1,11 @@
 """Implements ``server.pool`` (``docs/decisions/0070-pool-extends-the-standard-class.md``).
 
-The standard class cuts the input into tasks, puts them into its ``_taskqueue``, and has the result
-objects. This subclass replaces only that queue (``pool_tasks.py``), and the start and the end.
+The standard class splits the input into tasks, puts them into its ``_taskqueue``, and provides the
+result objects. This subclass replaces only that queue (``pool_tasks.py``), startup and shutdown.
 
-Locks, queues and shared values work only in children of the script, which our workers are not. If
-``initargs`` contain one and there is no cluster, the standard class runs the pool instead.
+Locks, queues and shared values work only in child processes of the script, which our workers are
+not. If ``initargs`` contain one and there is no cluster, the pool falls back to the standard
+implementation.
 """
 
 from __future__ import annotations
@@ -46,7 +47,11 @@ _STANDARD_FALLBACK = (
 )
 
 _WORKER = SimpleNamespace(is_alive=lambda: True, exitcode=None)
-"""Programs watch ``_pool`` because a dead worker hangs the standard pool. Ours is replaced."""
+"""A placeholder for the entries of ``_pool`` that always appears to be alive.
+
+Programs monitor ``_pool`` because a dead worker hangs the standard pool. Our workers are replaced
+automatically.
+"""
 
 
 def check_standard_arguments(
@@ -56,21 +61,23 @@ def check_standard_arguments(
     maxtasksperchild: int | None,
     context: object = None,
 ) -> PoolArguments:
-    """Return the arguments of a pool. Raises the same errors as the standard class."""
+    """Validate a pool's arguments, raising the same errors as ``multiprocessing.Pool``."""
     if processes is not None and processes < 1:
         raise ValueError("Number of processes must be at least 1")
     if maxtasksperchild is not None and not (
         isinstance(maxtasksperchild, int) and maxtasksperchild > 0
     ):
         raise ValueError("maxtasksperchild must be a positive int or None")
-    if initializer is None:  # nodes keep the processes that an initializer has set up
+    # Always pass an initializer, because nodes retain the processes that an initializer has set up.
+    if initializer is None:
         initializer = os.getpid
         initargs = ()
     return check_pool_arguments(processes, context, initializer, initargs, maxtasksperchild)
 
 
 def _blocking(method: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a method that waits for its calls. It raises their errors, so they need no warning."""
+    """Wrap a blocking pool method. It raises its calls' errors, so no warning is needed for
+    them."""
 
     @functools.wraps(method)
     def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
@@ -84,7 +91,7 @@ def _blocking(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def _lazy(method: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a method whose calls are submitted by another thread."""
+    """Wrap a lazy pool method, such as ``imap``, whose calls are submitted by another thread."""
 
     @functools.wraps(method)
     def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
@@ -97,7 +104,7 @@ def _lazy(method: Callable[P, T]) -> Callable[P, T]:
 
 
 class ServerPool(multiprocessing.pool.Pool):
-    """A pool on the workers of a server. Create one with :meth:`ServerInterface.pool`."""
+    """A pool that uses a server's workers. Create one with :meth:`ServerInterface.pool`."""
 
     _state = INIT
     _is_standard = False
@@ -116,8 +123,8 @@ class ServerPool(multiprocessing.pool.Pool):
         mp_context: BaseContext | None = None,
         owned: contextlib.ExitStack | None = None,
     ) -> None:
-        """Start the pool. It takes over ``owned``, and closes it once the server is not needed."""
-        # These imports are late so that the workers start first.
+        """Start the pool, which closes ``owned`` once it no longer needs the server."""
+        # These modules are imported lazily, so that the workers start first.
         from map_reduce.client.executors.pool_tasks import PoolTasks
         from map_reduce.pickling.shared_objects import holds_shared_object
 
@@ -140,8 +147,8 @@ class ServerPool(multiprocessing.pool.Pool):
         self._processes = tasks.workers
         self._pool = [_WORKER] * tasks.workers
         self._state = RUN
-        # Unfinished results keep the pool alive. Any thread can run the garbage collector, even one
-        # that holds the dispatcher's lock.
+        # Unfinished results keep the pool alive. The finalizer uses a new thread, because the
+        # garbage collector can run in a thread that holds the dispatcher's lock.
         ending = threading.Thread(target=tasks.terminate, name="map-reduce-close")
         finalizer = weakref.finalize(self, ending.start)
         finalizer.atexit = False
@@ -157,7 +164,7 @@ class ServerPool(multiprocessing.pool.Pool):
         super().__init__(processes, initializer, (), calls_max, mp_context)
 
     def close(self) -> None:
-        """Take no more calls. This neither waits for the earlier ones nor cancels them.
+        """Stop accepting calls. Pending calls are neither awaited nor cancelled.
 
         For example::
 
@@ -170,7 +177,7 @@ class ServerPool(multiprocessing.pool.Pool):
             self._taskqueue.close()
 
     def terminate(self) -> None:
-        """Stop all calls and the workers. The end of a ``with`` block does this too.
+        """Stop all calls and the workers. Leaving a ``with`` block also does this.
 
         For example::
 

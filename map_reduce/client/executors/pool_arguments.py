@@ -1,4 +1,4 @@
-"""Checks the arguments shared with ``ProcessPoolExecutor``, and raises the same errors as it."""
+"""Validates the arguments shared with ``ProcessPoolExecutor``, raising the same errors."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ CALLER_WAITS = ContextVar("caller waits", default=False)
 
 
 class PoolArguments(NamedTuple):
-    """What an executor asks of its workers.
+    """The validated worker settings of an executor or pool.
 
     Attributes:
-        preparation: None if they need none.
-        handles_ctrl_c: whether the initializer names ``SIGINT``, which is the way to let the calls
-            of a standard pool outlast Ctrl-C.
-        prints_here: as for a ``LoopRun``.
+        preparation: the setup for each worker process, or None if none is needed.
+        handles_ctrl_c: whether the initializer refers to ``SIGINT``, which is how programs let the
+            calls of a standard pool survive Ctrl-C.
+        prints_here: see ``LoopRun``.
     """
 
     workers_max: int | None = None
@@ -42,7 +42,7 @@ def check_pool_arguments(
     max_tasks_per_child: int | None,
     threads: int | None = None,
 ) -> PoolArguments:
-    """Return the arguments as the executor needs them. Raises TypeError or ValueError."""
+    """Validate an executor's arguments. Raise TypeError or ValueError if one is invalid."""
     if max_workers is not None and (max_workers := operator.index(max_workers)) <= 0:
         raise ValueError("max_workers must be greater than 0")
     if initializer is not None and not callable(initializer):
@@ -64,8 +64,11 @@ def check_pool_arguments(
 
 
 def _check_context(context: Any) -> None:
-    """Workers have what people choose a start method for: the script's globals, as with "fork",
-    and none of its threads and locks, as with "spawn"."""
+    """Validate ``mp_context``, whose start method is ignored.
+
+    Workers already have the benefits of both methods. They see the script's globals, as with
+    "fork", and inherit none of its threads and locks, as with "spawn".
+    """
     if not hasattr(context, "get_start_method"):
         raise TypeError(
             "mp_context must be a context from multiprocessing.get_context(), "
@@ -84,8 +87,10 @@ def _names_sigint(initializer: partial[object]) -> bool:
 
 
 def check_map_arguments(chunksize: int, buffersize: int | None) -> int | None:
-    """Return how many calls can be ahead of the loop over the results; None: all."""
-    if isinstance(chunksize, int) and chunksize < 1:  # released versions accept it
+    """Validate ``map``'s arguments, and return the read-ahead limit in calls, or None for no
+    limit."""
+    # Only warn, because earlier releases accept such a value.
+    if isinstance(chunksize, int) and chunksize < 1:
         warn("chunksize must be >= 1; you can omit it, since calls are batched automatically")
     if buffersize is None:
         return None

@@ -1,16 +1,16 @@
-"""Packs the calls of a ``Pool``, so that one set of workers can make them all.
+"""Pickles the calls of a ``Pool`` so that a single set of workers can run all of them.
 
-A worker belongs to the code bundle that it has started with. So all calls name the same one, which
-has only the initializer. The bundle of a call's own function is its first shared file, and the
-worker adds it to those that it has (``workers/pool_calls.py``).
+A worker is tied to the code bundle that it started with. All calls therefore refer to the same
+bundle, which contains only the initializer. The bundle with a call's own function is sent as the
+call's first shared file, and the worker loads it in addition (``workers/pool_calls.py``).
 
-A function that the script had when the pool was made gets the globals of that moment, as after a
-fork. The standard pool cannot call lambdas or later functions. These get the script's present
-globals, because a lambda in a loop must see the loop's variable.
+A function that existed when the pool was created sees the globals as of that moment, as after a
+fork. Lambdas and functions defined later, which the standard pool cannot call, see the script's
+current globals, because a lambda in a loop must see the loop variable.
 
-Each bundle is pickled with the current contents of its globals, because it can be the first that a
-worker loads. Its buffers (``shipping/large_values.py``) are further shared files. These are
-identified by their bytes, so a large global is sent again only if it has changed.
+Each bundle is pickled with the current contents of its globals, because it may be the first bundle
+that a worker loads. Its buffers (``shipping/large_values.py``) become additional shared files.
+These are identified by their content, so a large global is sent again only if it has changed.
 """
 
 from __future__ import annotations
@@ -44,12 +44,18 @@ from map_reduce.shipping.used_names import MISSING
 from map_reduce.workers.pool_calls import BufferFiles, PoolCalls, append_note
 
 LARGE_FILES_MAX = 4
-"""Maximum number of a bundle's buffers that get their own file. Each file takes a descriptor in the
-worker, which keeps many bundles."""
+"""Maximum number of a bundle's buffers that get their own file.
+
+Each file uses a descriptor in the worker, and a worker holds many bundles.
+"""
 
 
 class PoolPacker(CallPacker):
-    """Notes the globals, and pickles the initializer at once. Raises FunctionError."""
+    """Pickles the calls of a ``Pool``.
+
+    The constructor takes a snapshot of the globals and pickles the initializer. It raises
+    FunctionError if that fails.
+    """
 
     def __init__(self, session: Session, options: Options, pool: PoolArguments) -> None:
         wrap = partial(_create_added_job, options)
@@ -60,7 +66,8 @@ class PoolPacker(CallPacker):
         modules = list_own_modules()
         calls = PoolCalls(pool.preparation, [module.__name__ for module in modules])
         self.job = create_loop_job("Pool", options, calls)
-        # Workers must not watch their generators and advise ``seed=``, which a pool does not have.
+        # Setting a seed stops workers from monitoring their random generators and suggesting
+        # ``seed=``, which a pool does not support.
         unwatched = create_loop_job("Pool", replace(options, seed=0), calls)
         self._code = pickle_definitions(session, lambda _: unwatched, pool, {}, None)
         self._main = vars(sys.modules["__main__"])
@@ -72,7 +79,8 @@ class PoolPacker(CallPacker):
     ) -> ItemNeeds:
         is_first = not self._bundles
         own = super()._find_needs(definitions, function, shared)
-        if is_first and own.code.imports:  # so that a node imports them once for all its workers
+        # Attach the first bundle's imports, so that a node imports them once for all its workers.
+        if is_first and own.code.imports:
             self._code.imports = own.code.imports
         files = dict.fromkeys((own.code, *own.code.buffer_files))
         return ItemNeeds(self._code, tuple(files | shared), len(files))
@@ -121,12 +129,12 @@ class PoolPacker(CallPacker):
 
 class _PoolPickler(CallPickler):
     def class_by_value(self, value: type) -> Any:
-        """As in the standard pool, a metaclass such as DEAP's can pickle its classes itself."""
+        """Let a metaclass such as DEAP's pickle its own classes, as in the standard pool."""
         return NotImplemented if type(value) in copyreg.dispatch_table else self._refer(value)
 
 
 class _WatchedNamespace(dict[str, Any]):
-    """A copy of globals that notes the names which the pickler looks for."""
+    """A copy of a module's globals that records which names the pickler looks up."""
 
     def __init__(self, namespace: dict[str, Any]) -> None:
         super().__init__(namespace)
@@ -138,7 +146,10 @@ class _WatchedNamespace(dict[str, Any]):
 
 
 def _without_pools(namespace: dict[str, Any]) -> dict[str, Any]:
-    """With ``pool = Pool()`` in a loop, each pool would otherwise keep the previous one running."""
+    """Return a copy of the namespace without any pools.
+
+    With ``pool = Pool()`` in a loop, each pool would otherwise keep the previous one running.
+    """
     return {
         name: value for name, value in [*namespace.items()] if not issubclass(type(value), Pool)
     }

@@ -1,8 +1,8 @@
 """Passes the tasks of a ``Pool`` to a dispatcher, and their outcomes to the result objects.
 
-A task is a single call, or a chunk of a map. The caller's thread pickles the tasks, except for
-``imap``, whose input can wait or be endless. Each ``imap`` has a *feeder*: a thread that reads a
-little ahead of the workers. The dispatcher stays open until the last feeder has ended.
+A task is a single call, or a chunk of a map. Tasks are pickled in the caller's thread, except for
+``imap``, whose input can block or be infinite. Each ``imap`` has a *feeder*: a thread that reads
+slightly ahead of the workers. The dispatcher stays open until the last feeder has exited.
 """
 
 from __future__ import annotations
@@ -38,26 +38,28 @@ from map_reduce.pickling.ownership import find_import_site
 from map_reduce.util.user_warnings import warn
 
 AHEAD_PER_WORKER = 2
+"""Number of tasks per worker that an ``imap`` feeder reads ahead."""
 AHEAD_BYTES = 1 << 20
-"""A feeder is ahead by so many tasks for each worker, and by as many more as fit in these bytes."""
+"""Total size of the additional tasks that an ``imap`` feeder reads ahead."""
 
 TASK_BYTES = 1 << 10
-"""About how much memory a waiting task takes beside its pickle."""
+"""Approximate memory overhead of a queued task, in addition to its pickle."""
 
 PoolTask = tuple[int, int, Callable[..., Any], Any, Any]
-"""The key of its result object, its number there, and its function, arguments and keywords."""
+"""A tuple of the result object's key, the task's index, and its function, args and kwargs."""
 
 T = TypeVar("T")
 
-_standard: Any = multiprocessing.pool  # its stubs have only the public names
+# Typed as Any, because the module's type stubs contain only its public names.
+_standard: Any = multiprocessing.pool
 
 
 class PoolTasks:
-    """Takes the place of the standard pool's queue of tasks, its threads and its processes.
+    """Replaces the standard pool's task queue, handler threads and processes.
 
     Attributes:
         results: the unfinished result objects, which add and remove themselves.
-        owned: is closed when the pool has ended.
+        owned: resources that are released when the pool has shut down.
     """
 
     def __init__(self, context: LoopContext, pool: PoolArguments, options: Options | None) -> None:
@@ -68,7 +70,8 @@ class PoolTasks:
         self.warnings = PoolWarnings()
         context = context._replace(show_progress=False, report_level=logging.DEBUG)
         options = check_call_options(options, "Pool")
-        if session.inline is not None:  # the script's own functions and globals are used
+        # Inline mode uses the script's own functions and globals directly.
+        if session.inline is not None:
             self._executor = ClusterExecutor(context, options, "Pool", pool)
             self._packer = self._executor._packer
             self._dispatcher = self._executor._dispatcher
@@ -85,21 +88,27 @@ class PoolTasks:
         self.results: dict[int, Any] = {}
         self.is_terminated = False
         self.changed = threading.Condition()
-        self._sources = 1  # of tasks: the open pool, and its feeders
+        # The number of active task sources: the pool while it is open, and each of its feeders.
+        self._sources = 1
         self._ending = threading.RLock()
         self.owned = contextlib.ExitStack()
-        self.owned.callback(delattr, self, "_packer")  # it keeps the script's former globals alive
+        # Drop the packer at shutdown, because it keeps the snapshot of the script's globals alive.
+        self.owned.callback(delattr, self, "_packer")
         self.owned.callback(atexit.unregister, atexit.register(self.terminate))
 
     def put(self, entry: tuple[Iterable[PoolTask], Callable[[int], None] | None]) -> None:
-        """Take the tasks of one result object. That of ``imap`` has to be told their number."""
+        """Accept the tasks of one result object.
+
+        For ``imap``, the entry includes a callback that must be called with the number of tasks.
+        """
         tasks, set_length = entry
         recipient = _ResultRecipient(self)
         if set_length is None:
             for task in tasks:
                 if recipient.refusal is None:
                     self._submit(recipient, task)
-                else:  # the map fails anyway, and explaining each failure is slow
+                else:
+                    # The map will fail anyway, and diagnosing each failure separately is slow.
                     recipient.take(task[1], [recipient.refusal])
             return
         with self.changed:
@@ -124,13 +133,15 @@ class PoolTasks:
                 raise
 
     def close(self) -> None:
-        """Note that the pool, or one of its feeders, has no more tasks."""
+        """Record that the pool, or one of its feeders, will submit no more tasks."""
         with self.changed:
             self._sources -= 1
             if not (self._sources or self.is_terminated):
                 self._dispatcher.close()
                 self.changed.notify_all()
-                with contextlib.suppress(RuntimeError):  # the script is exiting, which ends it too
+                # Starting a thread fails while the script is exiting, but the exit also stops the
+                # pool.
+                with contextlib.suppress(RuntimeError):
                     threading.Thread(target=self.join, name="map-reduce-close", daemon=True).start()
 
     def terminate(self) -> None:
@@ -139,7 +150,8 @@ class PoolTasks:
             self.is_terminated = True
             self.changed.notify_all()
         self._dispatcher.abort()
-        if not self._dispatcher.owns_this_thread:  # a callback cannot wait for its own thread
+        # A callback runs in one of the dispatcher's threads, which cannot join itself.
+        if not self._dispatcher.owns_this_thread:
             self.join()
 
     def join(self) -> None:
@@ -173,7 +185,7 @@ class PoolTasks:
             self.close()
 
     def _submit(self, recipient: _ResultRecipient, task: PoolTask) -> int:
-        """Queue a task or fail it, and return its size in bytes."""
+        """Queue a task and return its size in bytes. If that fails, set the error as its result."""
         key, number, function, arguments, keywords = task
         recipient.key = key
         recipient.waits_for_all = isinstance(self.results.get(key), _standard.MapResult)
@@ -183,13 +195,14 @@ class PoolTasks:
             arguments = function, [*items], spreads
             function = run_chunk
         try:
-            if function is _standard._helper_reraises_exception:  # reading the input has failed
+            # The standard pool submits this function if reading the input has raised an exception.
+            if function is _standard._helper_reraises_exception:
                 function(*arguments)
             unpacked = function, tuple(arguments), dict(keywords)
             call, needs = self._pickle(self._packer.pack, unpacked)
             kind = kind_of(arguments[0] if function is run_chunk else function)
             self._dispatcher.add(CallRange(recipient, number, [call]), needs, kind)
-        except Exception as error:  # noqa: BLE001  it belongs to the task's result
+        except Exception as error:  # noqa: BLE001  the error becomes the task's result
             recipient.refusal = error
             recipient.take(number, [error])
             return 0
@@ -198,7 +211,7 @@ class PoolTasks:
         )
 
     def _pickle(self, pack: Callable[..., T], *arguments: Any) -> T:
-        """Return ``pack(*arguments)``, and warn if it has copied an array from shared memory."""
+        """Return ``pack(*arguments)``, and warn if it copied an array out of shared memory."""
         token = VIEW_OBSERVER.set(self.warnings.inspect_view)
         try:
             packed = pack(*arguments)
@@ -209,19 +222,20 @@ class PoolTasks:
 
 
 class _ResultRecipient:
-    """Gives outcomes to the result object with this ``key``, which calls the callbacks."""
+    """Delivers outcomes to the pool's result object for ``key``, which then runs the callbacks."""
 
     takes_long_batches = True
     waits_for_all: bool
     key: int
     refusal: Exception | None = None
-    """Why one of its tasks could not be sent."""
+    """The error that prevented one of the result object's tasks from being sent, if any."""
 
     def __init__(self, tasks: PoolTasks) -> None:
         self.answered = 0
         self._tasks = tasks
         self._is_awaited = CALLER_WAITS.get()
-        self._lock = threading.Lock()  # a task that cannot be sent fails in the caller's thread
+        # A lock is needed because a task that cannot be sent is failed in the caller's thread.
+        self._lock = threading.Lock()
 
     def begin(self) -> bool:
         return True
@@ -251,6 +265,7 @@ class _ResultRecipient:
         try:
             result._set(number, (not is_error, value))
         except (Exception, SystemExit) as error:  # noqa: BLE001  a callback can raise anything
-            traceback.print_exc()  # programs with callbacks seldom read the result
+            # Print the error, because programs that use callbacks rarely read the result.
+            traceback.print_exc()
             result._error_callback = None
             _standard.ApplyResult._set(result, number, (False, error))

@@ -1,4 +1,4 @@
-"""Warns of problems that a program for the standard ``Pool`` would not notice."""
+"""Warns about problems that a program written for the standard ``Pool`` would not notice."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _SHARED_ARRAY = (
 
 
 def views_shared_memory(array: Any) -> bool:
-    """Whether a NumPy array is a writable view of memory that other processes can share.
+    """Return whether a NumPy array is a writable view of memory that other processes can share.
 
     Memmaps do not count, because workers write their changes back to the file.
     """
@@ -35,7 +35,7 @@ def views_shared_memory(array: Any) -> bool:
         if isinstance(owner, memoryview):
             owner = owner.obj
         elif hasattr(owner, "_b_base_"):
-            # An object of ctypes keeps the buffer that it was created from in ``_objects``.
+            # A ctypes object stores the buffer that it was created from in ``_objects``.
             kept = owner._objects.values() if isinstance(owner._objects, dict) else [owner._objects]
             owner = next((part for part in kept if isinstance(part, memoryview)), owner._b_base_)
         else:
@@ -44,7 +44,7 @@ def views_shared_memory(array: Any) -> bool:
 
 
 class PoolWarnings:
-    """Issues each warning once for a pool, at the line that created it. Any thread can use it."""
+    """Issues each warning once per pool, at the line that created the pool. Thread-safe."""
 
     def __init__(self) -> None:
         self._warn = prepare_warning()
@@ -57,7 +57,7 @@ class PoolWarnings:
         self._has_shared_array = self._has_shared_array or views_shared_memory(array)
 
     def report_shared_array(self) -> None:
-        """Warn if such an array was pickled. Call this only after pickling has succeeded."""
+        """Warn if a view of shared memory was pickled. Call this only after pickling succeeds."""
         if self._has_shared_array:
             self._warn_once(_SHARED_ARRAY, _SHARED_ARRAY)
 

@@ -24,11 +24,12 @@ from map_reduce.system import signals
 
 
 class BaseDispatcher:
-    """Takes the calls of an executor until it is closed or broken."""
+    """Base class for dispatchers, which accept an executor's calls until closed or broken."""
 
     is_open = True
     serves_pool = False
-    """A ``Pool`` ends its calls by itself, at Ctrl-C and when the script exits."""
+    """Whether this dispatcher belongs to a ``Pool``, which handles Ctrl-C and script exit itself.
+    """
     _threads: Sequence[threading.Thread] = ()
     _broken: Exception | None = None
 
@@ -44,29 +45,29 @@ class BaseDispatcher:
 
 
 class Recipient(Protocol):
-    """Whoever waits for some calls, which it has numbered.
+    """Interface for the receiver of a numbered sequence of calls' outcomes, such as a future.
 
     Attributes:
-        takes_long_batches: False if each call should be answered, or can be cancelled, by itself.
-        waits_for_all: whether no outcome is of use before the last one. Only then do even a few
-            calls share a batch, in which a slow call briefly delays the others.
+        takes_long_batches: False if each call should complete, or be cancellable, individually.
+        waits_for_all: whether the outcomes are useful only once all have been received. Only then
+            is even a small number of calls batched, since a slow call briefly delays its batch.
     """
 
     takes_long_batches: bool
     waits_for_all: bool
 
     def begin(self) -> bool:
-        """Note that calls are about to be sent. Returns False if they were cancelled."""
+        """Record that calls are about to be sent. Return False if they have been cancelled."""
 
     def cancel(self, first: int, count: int) -> None:
-        """Note that these calls will never be sent."""
+        """Record that ``count`` calls, starting at number ``first``, will never be sent."""
 
     def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
-        """Take the outcomes of neighbouring calls."""
+        """Accept the outcomes of consecutive calls, starting at number ``first``."""
 
 
 class CallRange(NamedTuple):
-    """Neighbouring calls of one recipient, from its number ``first`` on."""
+    """Consecutive calls for one recipient, starting at its call number ``first``."""
 
     recipient: Recipient
     first: int
@@ -80,7 +81,7 @@ class CallRange(NamedTuple):
 
 
 class FutureRecipient:
-    """The future of a single call."""
+    """A recipient that completes the future of a single call."""
 
     takes_long_batches = False
     waits_for_all = False
@@ -88,8 +89,9 @@ class FutureRecipient:
     def __init__(self, future: futures.Future[Any]) -> None:
         self._future = future
         self._short_result = None
-        # IPython takes 16 lines for the frames of ``result``. A subclass would change the future's
-        # type, and a mark on the exception would change its attributes.
+        # IPython would print 16 lines for the frames of ``result``, so shorten its traceback. A
+        # subclass would change the future's type, and marking the exception would change its
+        # attributes.
         if hasattr(builtins, "__IPYTHON__"):
             self._short_result = with_short_traceback(future.result)
             future.result = self._short_result  # type: ignore[method-assign]
@@ -99,7 +101,8 @@ class FutureRecipient:
 
     def cancel(self, first: int, count: int) -> None:
         self._future.cancel()
-        self._future.set_running_or_notify_cancel()  # wakes those who wait for it
+        # Despite its name, this call wakes any threads that are waiting for the cancelled future.
+        self._future.set_running_or_notify_cancel()
 
     def take(self, first: int, outcomes: Sequence[CallOutcome | BaseException]) -> None:
         value, is_error = open_outcome(outcomes[0])
@@ -107,16 +110,18 @@ class FutureRecipient:
             self._future.set_exception(value)
         else:
             if self._future.result is self._short_result:
-                del self._future.result  # its cycle of references would keep the value alive
+                # Remove the wrapper, because its reference cycle would keep the value alive.
+                del self._future.result
             self._future.set_result(value)
 
 
 class MapRecipient:
-    """The results of an executor's ``map``, which need no future each.
+    """A recipient that collects the results of an executor's ``map``, without a future per call.
 
     Attributes:
-        count: how many calls it has.
-        classes: those of its ``CodeBytes``, since it can unpickle results after the executor's end.
+        count: the number of calls submitted so far.
+        classes: the classes of the calls' ``CodeBytes``. They are kept alive here, because results
+            can be unpickled after the executor has shut down.
     """
 
     takes_long_batches = True
@@ -142,7 +147,7 @@ class MapRecipient:
                 self._changed.notify()
 
     def results(self, deadline_s: float | None) -> Iterator[Any]:
-        """Yield the results in order. If that ends early, the calls that wait are cancelled."""
+        """Yield the results in order. If iteration stops early, the queued calls are cancelled."""
         wanted = 0
         try:
             while wanted < self.count:
@@ -153,7 +158,8 @@ class MapRecipient:
                     continue
                 with ShortTraceback():
                     for outcome in outcomes:
-                        yield _get_result(outcome)  # no variable keeps it alive
+                        # Yield the result directly, so that no local variable keeps it alive.
+                        yield _get_result(outcome)
         finally:
             with self._changed:
                 self._is_abandoned = True
@@ -177,7 +183,7 @@ def _get_result(outcome: CallOutcome | BaseException) -> Any:
 
 
 def open_outcome(outcome: CallOutcome | BaseException) -> tuple[Any, bool]:
-    """Return the result or the exception of a call, and whether it is an exception."""
+    """Unpickle a call's outcome, and return its value and whether that is a raised exception."""
     if type(outcome) is not tuple:
         if isinstance(outcome, USER_ERRORS):
             remove_library_frames(outcome)

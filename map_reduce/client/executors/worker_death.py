@@ -11,7 +11,12 @@ from map_reduce.errors import WorkerDiedError
 
 
 class CallWorkerDiedError(WorkerDiedError, BrokenProcessPool):
-    """Code for the standard pool catches it too, although the executor keeps running."""
+    """A call killed its worker process.
+
+    This is also a ``BrokenProcessPool``, so that code written for the standard pool catches it. The
+    executor keeps running, however.
+    """
 
 
-CallWorkerDiedError.__name__ = WorkerDiedError.__name__  # programs record errors by this name
+# Keep the public class name, because programs log errors by that name.
+CallWorkerDiedError.__name__ = WorkerDiedError.__name__

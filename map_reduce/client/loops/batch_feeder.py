@@ -1,4 +1,4 @@
-"""Sends the items of a loop in batches, if it has no rate or concurrency limits."""
+"""Sends the items of a loop without call limits to the workers in batches."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 
 class BatchFeeder:
-    """A ``Feeder`` whose batches grow if their items are quick."""
+    """A ``Feeder`` that sends batches, and enlarges them if the items are fast to process."""
 
     def __init__(self, items: LoopInput, run: LoopRun, needs: ItemNeeds) -> None:
         self._input = items
@@ -26,8 +26,8 @@ class BatchFeeder:
         self._start_s = time.monotonic()
 
     def can_feed(self) -> bool:
-        # Until the first result arrives, each batch is a single item. Fill only half of the queue
-        # with those.
+        # Until the first result is received, each batch holds a single item. Fill only half of the
+        # queue with such batches.
         wanted = self._run.latest.batches_wanted // (1 if self._knows_speed else 2)
         return self._run.batches_in_flight < max(1, wanted) and self._input.can_read()
 
@@ -56,10 +56,11 @@ class BatchFeeder:
         items = self._input
         latest = self._run.latest
         pacer = self._pacer
-        # A failure loses the results of its batch, so earlier items would be called again.
+        # A failure discards the results of the whole batch, so its earlier items would have to be
+        # processed again.
         if items.must_go_singly or self._run.is_inline:
             return 1
-        # With batches shorter than a round trip, workers would wait for the network.
+        # If batches were shorter than a round trip, workers would sit idle waiting for the network.
         batch_s = max(choose_batch_s(now_s - self._start_s), latest.round_trip_s)
         size = pacer.size(batch_s)
         if items.length is None:
@@ -74,7 +75,7 @@ class BatchFeeder:
     def _send(self, batch: list[Any], read_s: float) -> None:
         """Send a batch.
 
-        If an item cannot be pickled, send those before it, and raise InputTypeError.
+        If an item cannot be pickled, send the items before it and raise InputTypeError.
         """
         half = len(batch) // 2
         try:
@@ -82,7 +83,8 @@ class BatchFeeder:
         except InputTypeError:
             if not half:
                 raise
-            # Nothing was sent. Bisect until the bad item is alone; its error ends the recursion.
+            # Nothing was sent. Bisect the batch to isolate the bad item, whose error ends the
+            # recursion.
             self._send(batch[:half], read_s / 2)
             self._send(batch[half:], read_s / 2)
         else:

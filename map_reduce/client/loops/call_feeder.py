@@ -1,10 +1,10 @@
-"""Sends the items that need a call to the lanes of a loop with rate or concurrency limits.
+"""Sends the items of a loop with call limits to its call streams, if they need a call.
 
-    input ──▶ digest ──▶ equal to an earlier item? ──▶ in the cache? ──▶ a lane
+    input ──▶ digest ──▶ equal to an earlier item? ──▶ in the cache? ──▶ a call stream
                                │ (with dedupe)              │
                                └────────▶ results ◀─────────┘
 
-An item reaches a worker only if the script finds no existing result for it (``loop_cache.py``).
+An item is sent to a worker only if the script finds no existing result for it (``loop_cache.py``).
 """
 
 from __future__ import annotations
@@ -31,16 +31,17 @@ GROUP_ITEMS_MAX, GROUP_S_MAX = 1024, 0.02
 """Items are looked up in groups. These limit a group, and so does ``READ_BYTES_MAX``."""
 
 _ReadItem = tuple[int, Any, int, "Question | None"]
-"""The number of an item, the item, the number of the first equal item, and its question."""
+"""A tuple of an item's index, the item, the index of the first equal item, and its cache query."""
 
 
 class CallFeeder:
-    """The ``Feeder`` of a loop with limits on calls.
+    """The ``Feeder`` for a loop with call limits.
 
     Args:
-        cache: has the answers of earlier runs, if the loop uses the cache.
-        equal_items: lets equal items share a call, if the loop has ``dedupe``.
-        stand_in: unless it is ``...``, an item gets this result instead of a call.
+        cache: holds the call results of earlier runs, or is None if the loop does not use the
+            cache.
+        equal_items: lets equal items share a call, or is None if the loop has no ``dedupe``.
+        stand_in: the result to use instead of making a call, or ``...`` to make calls normally.
     """
 
     def __init__(
@@ -59,7 +60,8 @@ class CallFeeder:
         self._cache = cache
         self._equal_items = equal_items
         self._group: list[_ReadItem] = []
-        self._calls_saved = 0  # in the last group
+        # The number of items in the last group that needed no call.
+        self._calls_saved = 0
 
     def can_feed(self) -> bool:
         if self._equal_items is not None and self._equal_items.is_full:
@@ -71,7 +73,8 @@ class CallFeeder:
         found: Sequence[FoundAnswer | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
-        call_ranges: list[list[CallItem]] = [[]]  # separated by cached items
+        # Each cached item starts a new range of calls.
+        call_ranges: list[list[CallItem]] = [[]]
         reused = []
         copies = []
         uncalled = []
@@ -153,13 +156,14 @@ class CallFeeder:
     def _digest_to_store(self, question: Question | None) -> bytes:
         if self._cache is None or question is None:
             return b""
-        # An answer must never be stored for contents that its call has not seen.
+        # If the item may have changed since the lookup, digest it again. A result must never be
+        # cached under contents that the call did not see.
         return (
             self._cache.digest(question.values) if self._input.can_change else question.key.digest
         )
 
     def _send(self, calls: Sequence[CallItem]) -> None:
-        """Send items up to the first that cannot be pickled, at which the input then ends."""
+        """Send items until one cannot be pickled, and truncate the input at that item."""
         if not calls or calls[0].number >= self._input.count:
             return
         try:
@@ -173,7 +177,7 @@ class CallFeeder:
                 self._group = []
 
     def _reuse(self, reused: Sequence[tuple[int, int, FoundAnswer]]) -> list[ReusedResults]:
-        """Count the items that have stored answers, and join those that are neighbours."""
+        """Report the items with cached results to the run, and merge adjacent ones into ranges."""
         counters: Counter[str] = Counter()
         runs: list[list[tuple[int, FoundAnswer]]] = []
         for number, first, answer in reused:

@@ -1,4 +1,4 @@
-"""Handles a loop whose body changes its input, such as a to-do list or a cursor of SQLite."""
+"""Handles loops whose body modifies their input, such as a to-do list or an SQLite cursor."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ from map_reduce.util.plurals import format_count
 from map_reduce.util.user_warnings import warn
 
 CURSOR_ROWS = 1 << 12
-"""This many rows are read ahead: as many as in the first window of a loop that runs as jobs."""
+"""Number of rows to prefetch from a cursor. It matches the first window in ``windows.py``."""
 
 _ADVICE = "Pass a copy, as in list(items), and map any new items in another loop"
 
 
 def read_ahead(items: Iterable[Any]) -> Iterator[Any]:
-    """Return an iterator that reads a collection or a cursor before the body can change it."""
+    """Return an iterator that reads a collection or cursor before the loop body can modify it."""
     if keeps_its_items(items) and isinstance(items, list | dict | set | deque | MappingView):
         return _read_copy(items)
     return _read_cursor(iter(items)) if _is_cursor(items) else iter(items)
 
 
 def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
-    """Return a function that takes the number of items at the loop's end, and warns of a loss."""
+    """Return a callback that warns if the input was modified so that items may have been missed.
+
+    The callback takes the number of items that the loop had read when it finished.
+    """
     inputs = [one.iterable if _is_instance(one, "tqdm", "tqdm") else one for one in inputs]
     length = count_items(inputs) if all(map(has_exact_length, inputs)) else None
     queries = [(one, one.description) for one in inputs if _is_cursor(one)]
@@ -47,7 +50,8 @@ def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
 
 def _read_copy(items: Any) -> Iterator[Any]:
     copy = list(items)
-    if type(items) is list:  # a plain loop refuses a change in the size of the others
+    # Only a list can be resized during a plain for loop. The other collections raise an error.
+    if type(items) is list:
         yield from _skip_removed(items, copy)
     else:
         yield from copy
@@ -57,12 +61,13 @@ def _read_copy(items: Any) -> Iterator[Any]:
 
 
 def _skip_removed(items: list[Any], copy: list[Any]) -> Iterator[Any]:
-    """Yield the copy's items, but none that the body has removed before its turn."""
+    """Yield the items of ``copy``, skipping any that the loop body has removed from ``items``."""
     known_length = None
     ids: set[int] = set()
     for from_end, item in enumerate(copy, -len(copy)):
         length = len(items)
-        # The usual body removes only earlier items, which needs no search.
+        # A loop body usually removes only earlier items. That case can be detected without a
+        # search.
         if length >= len(copy) or (-from_end <= length and items[from_end] is item):
             yield item
             continue

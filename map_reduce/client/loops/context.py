@@ -18,14 +18,16 @@ from map_reduce.util.user_warnings import warn
 if TYPE_CHECKING:
     from map_reduce.client.pipeline.runner import PipelineRunner
 
-log = logging.getLogger("map_reduce.client.handle")  # the name that users set levels for
+# Keep this logger name, because users configure its level.
+log = logging.getLogger("map_reduce.client.handle")
 
 
 class LoopContext(NamedTuple):
-    """The surroundings of a loop.
+    """The session and settings that a loop gets from its ``ServerInterface``.
 
     Attributes:
-        pipelines: returns the runner for jobs. It keeps the ``ServerInterface`` alive.
+        pipelines: a function that returns the pipeline runner. It keeps the ``ServerInterface``
+            alive.
     """
 
     session: Session
@@ -36,8 +38,11 @@ class LoopContext(NamedTuple):
     def report_end(
         self, state: PastJob, warned: set[str], warn: Callable[..., None] = warn
     ) -> None:
-        """Raise the warnings of a loop that is done, except for the subjects in ``warned``. Show
-        its summary where the progress bar was, or else log its report."""
+        """Issue a finished loop's warnings, and report its summary.
+
+        Warnings whose subjects are in ``warned`` are skipped. The summary replaces the progress
+        bar. If no bar was shown, the loop's report is logged instead.
+        """
         if state.tally.warnings or state.skipped:
             from map_reduce.client.reporting.job_warnings import list_warnings
 
@@ -54,6 +59,6 @@ class LoopContext(NamedTuple):
 
 
 def without_time_limit(options: Options | None) -> Options:
-    """Return the options with no limit for the time of calls, unless they set one."""
+    """Return the options with the call timeout disabled, unless they set one explicitly."""
     options = Options() if options is None else check_options(options)
     return replace(options, timeout_s=math.inf) if options.timeout_s is None else options

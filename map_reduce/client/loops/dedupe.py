@@ -1,7 +1,7 @@
 """Lets duplicate items share one call in a loop with ``dedupe``.
 
-The function is called only for the first occurrence. Its result is kept in a temporary file,
-because a duplicate can arrive at any later time. Each duplicate gets its own copy of the result.
+The function is called only for the first occurrence. Its result is stored in a temporary file,
+because a duplicate can appear at any later time. Each duplicate gets its own copy of the result.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from map_reduce.pickling import dumps
 from map_reduce.scheduling.loops.ledger import ItemOutcomes
 
 MEMORY_BYTES_MAX = 32 << 20
-"""Beyond this size, the results move from memory to the file."""
+"""Total size of results above which they are spilled from memory to a temporary file."""
 
 WAITING_ITEMS_MAX = 100_000
-"""No further item is read while this many wait for the calls of equal ones."""
+"""Maximum number of duplicates waiting for a call in progress. At this limit, reading pauses."""
 
 _SKIPPED = BadRecord(
     "", "", f"{EqualItemError.__name__}: {EQUAL_ITEM_FAILED}", kind=EqualItemError.__name__
@@ -30,15 +30,15 @@ _SKIPPED = BadRecord(
 
 
 class EqualItems:
-    """The groups of equal items in one loop. A group is known by the number of its first item."""
+    """Tracks the groups of equal items in a loop. A group's id is the index of its first item."""
 
     def __init__(self) -> None:
         self._digester = ItemDigester(with_code=True)
-        self._firsts: dict[bytes, int] = {}
-        self._calls: dict[int, int] = {}  # the groups of the items whose calls have not ended
-        self._waiting: dict[int, list[int]] = {}  # the other items of these groups
+        self._firsts: dict[bytes, int] = {}  # item digest -> group
+        self._calls: dict[int, int] = {}  # index of an item whose call is in progress -> group
+        self._waiting: dict[int, list[int]] = {}  # group -> duplicates waiting for its call
         self._waiting_count = 0
-        self._outcomes: dict[int, range | BadRecord] = {}  # a place in the file, or a failure
+        self._outcomes: dict[int, range | BadRecord] = {}  # group -> file offsets, or a failure
         self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115  see close()
 
     @property
@@ -46,19 +46,22 @@ class EqualItems:
         return self._waiting_count >= WAITING_ITEMS_MAX
 
     def find(self, item: Any, number: int) -> int:
-        """Return the group of an item."""
+        """Return the id of an item's group, starting a new group if the item is the first."""
         return self._firsts.setdefault(self._digester.digest([item]), number)
 
     def is_called(self, group: int) -> bool:
-        """Whether this loop has sent an item of the group to a worker."""
+        """Return whether this loop has already sent one of the group's items to a worker."""
         return group in self._waiting or group in self._outcomes
 
     def note_call(self, group: int, number: int) -> None:
         self._calls[number], self._waiting[group] = group, []
 
     def copy(self, group: int, number: int) -> list[ItemOutcomes]:
-        """Return the outcome of a further item of a group that is called. If the call has not
-        ended, return nothing: :meth:`note` then returns the outcome later."""
+        """Return the outcome for a duplicate whose group has already been sent to a worker.
+
+        If the call is still in progress, return an empty list. :meth:`note` then returns the
+        outcome later.
+        """
         if group in self._outcomes:
             return self._make_copies(group, [number])
         self._waiting[group].append(number)
@@ -66,7 +69,7 @@ class EqualItems:
         return []
 
     def note(self, outcomes: ItemOutcomes, results: Sequence[Any]) -> list[ItemOutcomes]:
-        """Keep the results of calls. Returns the outcomes of the items that waited for them."""
+        """Store the results of calls, and return outcomes for the duplicates waiting on them."""
         remaining = iter(results)
         bad = iter(outcomes.bad)
         copies = []

@@ -16,12 +16,14 @@ NAME_BYTES = 8
 
 
 class SharedBytes:
-    """Bytes that nodes keep for as long as this object lives. Tasks find their file by ``name``:
-    see ``RunningTask``.
+    """Data that nodes retain for as long as this object is alive.
+
+    Tasks find the data's file by ``name`` (see ``RunningTask``).
 
     Attributes:
-        give: from ``Uploads.offer``, if the nodes of a cluster are to pass the bytes on.
-        avoided: the nodes that lack a package that is needed to load the bytes.
+        give: the upload function from ``Uploads.offer``, if a cluster's nodes should forward the
+            data to each other.
+        avoided: the nodes that are missing a package needed to load the data.
     """
 
     give: Callable[[Member], str | None] | None = None
@@ -36,12 +38,12 @@ class SharedBytes:
 
 
 class CodeBytes(SharedBytes):
-    """Pickled functions. The other arguments are fields of :class:`Functions`.
+    """A loop's pickled functions. The arguments after ``data`` are fields of :class:`Functions`.
 
     Attributes:
-        lent: keeps the functions alive, if ``data`` is only a token for them.
+        lent: keeps the functions alive in inline mode, where ``data`` is only a token for them.
         buffer_files: the buffers that a pool sends separately from ``data``.
-        classes: keeps the classes alive that results can name (``pickling/call_results.py``).
+        classes: keeps alive the classes that results can refer to (``pickling/call_results.py``).
     """
 
     lent: object = None
@@ -62,7 +64,7 @@ class CodeBytes(SharedBytes):
 
 
 class ItemNeeds(NamedTuple):
-    """The functions that map a batch, and the bytes that they read.
+    """The dependencies of a batch: its pickled functions, and the shared data that they read.
 
     Attributes:
         bundle_files: the number of leading ``shared`` files that hold a pool's code bundle.
@@ -73,7 +75,7 @@ class ItemNeeds(NamedTuple):
     bundle_files: int = 0
 
     def refer(self, job_id: str) -> tuple[Functions, tuple[SideInput, ...]]:
-        """Return them as an attempt names them."""
+        """Return the references by which an attempt identifies the functions and shared data."""
         code = self.code
         functions = Functions(
             b"", code.refer(job_id), code.name.encode(), code.imports, code.secrets, code.modules

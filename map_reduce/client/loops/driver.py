@@ -1,9 +1,9 @@
-"""Runs the scheduler of a loop in a thread of the script, and carries out its orders.
+"""Runs a loop's scheduler in a background thread of the script, and sends its orders to nodes.
 
-    the loop's thread ── batches ──▶ ┌ actions ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
+    the user's thread ── batches ──▶ ┌ actions ─▶ scheduler ─▶ orders ┐ ──▶ a link for each node
                       ◀── outcomes ─ └────────────────────────────────┘ ◀── events, capacity
 
-This one thread runs every action. As a result, the scheduler needs no lock, Ctrl-C never
+All actions run in this one thread. As a result, the scheduler needs no lock, Ctrl-C never
 interrupts it, and calls continue while the body of the user's loop is running.
 """
 
@@ -53,26 +53,29 @@ TICK_S = 0.1
 """Interval at which the scheduler checks its timers, and the progress is updated."""
 
 SHOW_S = 0.5
-"""Interval at which the loop's state is sent to the node that shows it as a job."""
+"""Interval at which the loop's state is sent to the node that lists the loop as a job."""
 
 FIRST_LINKS = 16
-"""Number of nodes that a loop uses at first. It doubles whenever all their slots are busy."""
+"""Number of nodes that a loop uses initially. The limit doubles whenever all slots are busy."""
 
 SILENT_ROUNDS_MAX = 5
-"""A silent node is dropped once the ring drops it, or after this many member lists."""
+"""Maximum number of membership updates for which a node can be unresponsive before it is dropped.
+
+An unresponsive node that has left the ring is dropped immediately.
+"""
 
 END_S_MAX = 3.0
-"""How long a script waits until the nodes know that a loop is over."""
+"""Maximum time that the script waits for the nodes to be notified that a loop has finished."""
 
 SETTLE_S_MAX = 2.0
-"""How long a loop with a cache that fails waits for its other calls, so that these are stored."""
+"""Maximum time that a failed loop waits for calls in flight, so that their results are cached."""
 
 STORE_S_MAX = 30.0
-"""How long a script waits until the nodes have stored the answers of a loop that is over."""
+"""Maximum time that the script waits for the nodes to cache a finished loop's call results."""
 
 
 class RunUpdate(NamedTuple):
-    """The scheduler's state and new outcomes, which the driver sends to the loop's thread."""
+    """The scheduler's state and new outcomes, which the driver sends to the user's thread."""
 
     outcomes: Sequence[ItemOutcomes] = ()
     batches_done: int = 0
@@ -85,18 +88,20 @@ class RunUpdate(NamedTuple):
 
 
 class LoopDriver:
-    """The thread of one loop. :meth:`call_soon`, :meth:`close` and :meth:`wait` are for any thread.
+    """The background thread that runs one loop's scheduler.
+
+    :meth:`call_soon`, :meth:`close` and :meth:`wait` can be called from any thread.
 
     Args:
-        data: all that the loop's batches refer to, by name.
+        data: the shared data that the loop's batches refer to, keyed by name.
 
     Attributes:
-        updates: gets a :class:`RunUpdate` after each change, or an error that ends the loop.
-            Other threads can put None there, to wake its reader.
-        on_tick: is called in this thread at each tick.
-        last_state: gets the loop's entry for the history, when it is closed.
-        reached_s: the latest ``reached_s`` of all its links.
-        progress: as it was at the last tick.
+        updates: receives a :class:`RunUpdate` after each change, or an error that aborts the loop.
+            Other threads can put None into this queue to wake its reader.
+        on_tick: a callback that runs in the driver's thread at each tick.
+        last_state: receives the loop's history entry when the loop is closed.
+        reached_s: the maximum ``reached_s`` of all the loop's links.
+        progress: the loop's progress as of the last tick.
     """
 
     def __init__(
@@ -117,13 +122,16 @@ class LoopDriver:
         self._scheduler = scheduler
         self._data = data
         self._actions: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._members: list[Member] = []  # in ring order, from the place of the loop's id
+        # The members in ring order, starting from the position of the loop's id.
+        self._members: list[Member] = []
         self._links: dict[Member, NodeLink] = {}
         self._links_max = FIRST_LINKS
         self._link_numbers = itertools.count(1)
-        self._lost: set[Member] = set()  # since the members were last listed
+        # The nodes that were lost since the last membership update.
+        self._lost: set[Member] = set()
         self._silent_rounds: Counter[Member] = Counter()
-        self._hosts: list[Member] = []  # the nodes that were asked to show the loop
+        # The nodes that have been chosen to list the loop as a job.
+        self._hosts: list[Member] = []
         self._watch: RingWatch | None = None
         self._ticked_s = time.monotonic()
         self._shown_s = -math.inf
@@ -142,12 +150,12 @@ class LoopDriver:
         self._actions.put(action)
 
     def close(self, phase: str = "cancelled", failure: Failure | None = None) -> None:
-        """End the loop in this phase, unless it has failed or was closed already."""
+        """Stop the loop with ``phase`` as its final phase, unless it has already stopped."""
         self.is_closing = True
         self.call_soon(partial(self._end, phase, failure))
 
     def wait(self) -> None:
-        """After :meth:`close`, wait until the nodes know that, and have stored the answers."""
+        """After :meth:`close`, wait until the nodes are notified and have cached the results."""
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
             storing_s = SETTLE_S_MAX + STORE_S_MAX if self._scheduler.has_cache else 0
             self._thread.join(END_S_MAX + storing_s + 1)
@@ -169,7 +177,7 @@ class LoopDriver:
                 self._run_actions()
             if self._ending[0] == "failed" and self._scheduler.has_cache:
                 self._await_calls()
-        except BaseException as error:  # noqa: BLE001  the loop's thread raises it
+        except BaseException as error:  # noqa: BLE001  re-raised in the user's thread
             self._abort(error)
         try:
             self._finish()
@@ -195,7 +203,7 @@ class LoopDriver:
         self._set_members(own if session.is_embedded else session.last_members)
 
     def _await_calls(self) -> None:
-        """Give running calls a moment to end, so that the next run does not pay for them again."""
+        """Wait briefly for calls in flight, so that the next run need not pay for them again."""
         deadline_s = time.monotonic() + SETTLE_S_MAX
         self._scheduler.end_calls()
         while self._scheduler.has_calls_to_await and time.monotonic() < deadline_s:
@@ -205,13 +213,14 @@ class LoopDriver:
             self._run_actions()
 
     def _run_actions(self) -> None:
-        """Wait up to a tick for an action, and run those that are queued."""
+        """Wait up to one tick for an action, and then run all queued actions."""
         with suppress(Empty):
             self._actions.get(timeout=TICK_S)()
-            # The number is fixed first, so a steady flow of actions cannot hold up the orders.
+            # Fix the count in advance, so that a steady flow of actions cannot delay the orders.
             for _ in range(self._actions.qsize()):
                 self._actions.get_nowait()()
-            self._actions.get_nowait()()  # fetching from the node in this process adds an action
+            # Run one more action, because fetching events from the embedded node queues one.
+            self._actions.get_nowait()()
 
     def _act(self) -> None:
         """Do the periodic work that is due, send the scheduler's orders, and publish its state."""
@@ -256,8 +265,8 @@ class LoopDriver:
             failure=ledger.failure,
             bytes_done=ledger.bytes_done,
         )
-        # Outcomes and failures always go out. Other changes wait until the queue is empty, or they
-        # would pile up while the body of the user's loop runs.
+        # Outcomes and failures are always published. Other changes wait until the queue is empty,
+        # because they would pile up while the body of the user's loop runs.
         if ledger.outcomes or (
             state != self._published and (ledger.is_failing or self.updates.empty())
         ):
@@ -266,7 +275,7 @@ class LoopDriver:
             ledger.outcomes = []
 
     def _set_members(self, members: Sequence[Member]) -> None:
-        # The id is random, so different loops begin with different nodes of a large ring.
+        # The id is random, so different loops start with different nodes of a large ring.
         place = identifier_of(self._identity.job_id)
         self._members = sorted(members, key=lambda member: distance(place, member.identifier))
         self._open_links()
@@ -281,12 +290,12 @@ class LoopDriver:
                 link.open()
                 self._links[member] = link
                 self._scheduler.pending_nodes.add(member)
-                # A known capacity saves a round trip.
+                # Reusing the node's capacity from an earlier response saves a round trip.
                 if (capacity := session.loop_capacities.get(member)) is not None:
                     self._scheduler.note_capacity(member, capacity, is_cached=True)
 
     def _on_members(self, members: Sequence[Member]) -> None:
-        """Take a new list of members: drop nodes that stay silent, and try lost ones again."""
+        """Apply a membership update: drop unresponsive nodes, and retry nodes that were lost."""
         self._lost.clear()
         for member, link in [*self._links.items()]:
             self._silent_rounds[member] = self._silent_rounds[member] + 1 if link.is_silent else 0
@@ -304,7 +313,7 @@ class LoopDriver:
         if self._links.get(link.member) is link:
             self._session.loop_capacities[link.member] = capacity
             self._scheduler.note_capacity(link.member, capacity)
-            # Take the median, so that one distant node does not decide the size of all batches.
+            # Use the median, so that one distant node does not determine the size of all batches.
             times = sorted(one.round_trip_s for one in self._links.values() if one.round_trip_s)
             self._scheduler.round_trip_s = times[len(times) // 2] if times else 0.0
 
@@ -312,11 +321,12 @@ class LoopDriver:
         """Pass events to the scheduler, unless their link was dropped while they were queued."""
         if self._links.get(link.member) is link:
             for event in events:
-                if not isinstance(event, LinesPrinted):  # the link has shown those
+                # The link has already displayed any printed lines.
+                if not isinstance(event, LinesPrinted):
                     self._scheduler.note_event(link.member, event)
 
     def _on_end(self, link: NodeLink, error: Exception) -> None:
-        """Handle a link's error. A loop survives the loss of a node, unless that is embedded."""
+        """Handle a link's error. A loop survives the loss of any node except an embedded one."""
         if isinstance(error, LoopIsOver):
             self._abort(JobCancelledError(str(error)))
         elif self._session.is_embedded or not isinstance(error, ClusterError):
@@ -328,7 +338,7 @@ class LoopDriver:
                 self._lose(link, str(error))
 
     def _relink(self, link: NodeLink, cleared: LinkIsCleared) -> None:
-        """Return at once to a node that has found this script absent."""
+        """Reconnect immediately to a node that cleared its link after losing the connection."""
         if cleared.calls_started is not None:
             self._scheduler.settle_calls(link.member, dict(cleared.calls_started))
         self._lose(link, str(cleared))
@@ -342,12 +352,17 @@ class LoopDriver:
         self._lost.add(member)
         self._session.loop_capacities.pop(member, None)
         self._scheduler.lose(member, reason)
-        self._shown_s = -math.inf  # if that node showed the loop, another one takes over at once
+        # If that node was listing the loop as a job, make another node take over immediately.
+        self._shown_s = -math.inf
 
     def _show(self, phase: str, failure: Failure | None) -> PastJob:
-        """Send the loop's state to the nodes that show it, or else to the first that answers."""
+        """Send the loop's state to the nodes that list it as a job, and return that state.
+
+        If none of those nodes is responsive, the first responsive node is added to them.
+        """
         links = [self._links[member] for member in self._members if member in self._links]
-        addresses = {member.address for member in self._hosts}  # a history outlasts a restart
+        # Match by address, because a node's history survives a restart.
+        addresses = {member.address for member in self._hosts}
         hosts = [link for link in self._links.values() if link.member.address in addresses]
         if all(link.is_silent for link in hosts):
             hosts += itertools.islice((link for link in links if not link.is_silent), 1)
@@ -355,7 +370,8 @@ class LoopDriver:
         state = describe_loop(self._identity, self._scheduler, len(self._hosts), phase, failure)
         redacted = state
         if state.job.failure is not None or state.job.skipped or phase != "map":
-            redacted = replace(state, job=without_secrets(state.job))  # nodes do not know them
+            # Redact here, because the nodes do not know which values are secret.
+            redacted = replace(state, job=without_secrets(state.job))
         for link in hosts:
             link.show(redacted)
         return state.job
@@ -367,7 +383,7 @@ class LoopDriver:
         self._end("failed", Failure(kind.__name__, str(error)))
 
     def _end(self, phase: str, failure: Failure | None) -> None:
-        # The first reason counts, since close() is also called after a success or a failure.
+        # Keep the first reason, because close() is also called after a success or a failure.
         self._ending = self._ending or (phase, failure or self._scheduler.ledger.failure)
 
     def _finish(self) -> None:
@@ -379,8 +395,8 @@ class LoopDriver:
         job = self._show(*self._ending)
         for link in self._links.values():
             link.close(ends_loop=True)
-        # The user's thread waits for the last state. With a cache, it gets that only when the
-        # answers are stored, so that the next run finds them.
+        # The user's thread is waiting for the final state. With a cache, deliver it only after the
+        # call results are stored, so that the next run finds them.
         if not self._scheduler.has_cache:
             self.last_state.put(job)
         deadline_s = time.monotonic() + END_S_MAX

@@ -1,7 +1,7 @@
-"""Reads the input of a ``server.map``, and defines how its items get to the workers.
+"""Reads the input of a ``server.map``, and defines the interface for sending it to workers.
 
-``batch_feeder.py`` sends them in batches. ``call_feeder.py`` handles loops with rate or concurrency
-limits.
+``batch_feeder.py`` implements that interface for batches, and ``call_feeder.py`` for loops with
+call limits.
 """
 
 from __future__ import annotations
@@ -17,35 +17,42 @@ from map_reduce.scheduling.loops.ledger import OUTCOMES_BYTES, RESULT_BYTES, Ite
 from map_reduce.util.size_meter import STRIDE_MAX, SizeMeter
 
 READ_BYTES_MAX = 16 << 20
-"""Memory at which a read ends early. Its size was chosen by earlier items, which can be smaller."""
+"""Memory size at which a read stops early.
+
+The number of items to read is based on earlier items, which may have been smaller.
+"""
 
 READ_S_MAX = 0.3
-"""Time after which a read ends early, because the input has become slow."""
+"""Time after which a read stops early because the input has become slow."""
 
 SINGLE_ITEMS = 16
-"""Number of items that each get their own batch, if a loop starts singly."""
+"""Number of initial items that each get their own batch if ``start_singly`` is set."""
 
 COLLECTION_STRIDE_MAX = 1021
-"""Maximum distance between measured items of a collection, which is in memory anyway."""
+"""Maximum stride for sampling item sizes in a collection, which is in memory anyway."""
 
 UNPICKLED_FACTOR = 4
-"""Objects take about this many times the memory of their pickles."""
+"""Approximate ratio of an object's size in memory to the size of its pickle."""
 
 
 class LoopInput:
-    """The items of a loop. An error ends them, and is kept until the earlier results are out.
+    """Reads the input items of a loop.
+
+    An exception from the input stops the reading. It is stored in ``error``, to be raised after the
+    results of the earlier items have been yielded.
 
     Args:
-        items: can be snapshots, which need ``restore`` (``inputs/items/snapshots.py``).
+        items: the items. They can be snapshots, which must be passed to ``restore``
+            (``inputs/items/snapshots.py``).
         start_singly: whether each of the first items must be pickled before the next is read.
 
     Attributes:
-        length: the number of items, if it is known.
-        can_change: whether reading an item could change an earlier one.
-        count: the number of items that were read.
-        is_awaited: whether :meth:`can_read` has said no, and ``on_arrival`` is still to be called.
-        on_arrival: is called, in any thread, when it is worth asking again.
-        on_end: is called with ``count`` after the last result, unless there is an error.
+        length: the number of items, or None if it is unknown.
+        can_change: whether reading an item could modify an earlier one.
+        count: the number of items read so far.
+        is_awaited: whether :meth:`can_read` has returned False and ``on_arrival`` is still pending.
+        on_arrival: called, from any thread, when :meth:`can_read` should be tried again.
+        on_end: called with ``count`` after the last result, unless there was an error.
     """
 
     def __init__(
@@ -59,11 +66,14 @@ class LoopInput:
         self.is_awaited = False
         self.on_arrival: Callable[[], None] = lambda: None
         self.on_end: Callable[[int], None] = lambda _: None
-        self._items = chain(items)  # it asks for no item after the end
+        # chain() never advances the user's iterator again once it is exhausted.
+        self._items = chain(items)
         self._start_singly = start_singly
-        self._batch: list[Any] = []  # the items that the next or current read returns
-        self._turns: list[Iterator[Any]] = []  # the iterator, once for each item of a stride
-        self._since_s = math.inf  # when the current read began
+        # The items that the current or next read will return.
+        self._batch: list[Any] = []
+        # The iterator, repeated once for each item to take. See _take().
+        self._turns: list[Iterator[Any]] = []
+        self._since_s = math.inf  # start time of the current read
 
     @property
     def must_go_singly(self) -> bool:
@@ -71,23 +81,25 @@ class LoopInput:
         return self._start_singly and self.count < SINGLE_ITEMS
 
     def is_empty(self) -> bool:
-        """Whether there is no item at all. Call this before the first :meth:`read`."""
+        """Return whether the input has no items. Call this before the first :meth:`read`."""
         # The item stays in the batch, so the next read returns it and counts it.
         self._batch = self.read(1)
         self.count = 0
         return not self._batch
 
     def peek(self) -> Any:
-        """Return the item that :meth:`is_empty` has found."""
+        """Return the first item, which :meth:`is_empty` has already read."""
         return self._batch[0]
 
     def can_read(self) -> bool:
-        """Whether :meth:`read` would return an item or find the end. Ask only after all items that
-        were read have been sent."""
+        """Return whether :meth:`read` would return an item or detect the end of the input.
+
+        Call this only after all previously read items have been sent.
+        """
         return self.has_more
 
     def read(self, size: int) -> list[Any]:
-        """Return the next items; fewer than ``size`` at the end, or if they are large or slow."""
+        """Return up to ``size`` items, or fewer if the input ends or they are large or slow."""
         items = self._batch
         self._since_s = time.monotonic()
         try:
@@ -101,7 +113,7 @@ class LoopInput:
         return items
 
     def _fill(self, items: list[Any], size: int) -> None:
-        """Extend ``items`` up to ``size``. For speed, only one item of each stride is measured."""
+        """Extend ``items`` to ``size`` items. For speed, only one item per stride is measured."""
         meter = SizeMeter(STRIDE_MAX if self.can_change else COLLECTION_STRIDE_MAX)
         while size - len(items) > meter.stride:
             if not self._take(items, meter.stride):
@@ -112,11 +124,11 @@ class LoopInput:
         self._take(items, size - len(items))
 
     def _take(self, items: list[Any], count: int) -> bool:
-        """Append ``count`` items. Returns False if the input has ended, or the read was hurried."""
+        """Append ``count`` items. Return False if the input ends or :meth:`hurry` intervenes."""
         end = len(items) + count
         if self.can_change:
-            # map() takes the items without a loop in Python. It goes through a list, so hurry() can
-            # stop it after any item by clearing that list from another thread.
+            # map() reads the items without a Python-level loop. It iterates over a list, so hurry()
+            # can stop it after any item by clearing that list from another thread.
             turns: list[Iterator[Any]] = [self._items] * count
             self._turns = turns
             items += map(next, turns)
@@ -129,35 +141,36 @@ class LoopInput:
 
     @property
     def reading_s(self) -> float:
-        """How long the current :meth:`read` has taken; 0 if there is none. For any thread."""
+        """Elapsed time of the current :meth:`read`, or 0 if none is running. Thread-safe."""
         return max(0.0, time.monotonic() - self._since_s)
 
     @property
     def count_so_far(self) -> int:
-        """``count``, with the items that the current :meth:`read` received. For any thread."""
+        """The number of items read, including those of a :meth:`read` in progress. Thread-safe."""
         return self.count + len(self._batch)
 
     def hurry(self) -> None:
-        """If a :meth:`read` has taken too long, end it after its current item. For any thread."""
-        turns = self._turns  # first, so that these are not those of a later read
+        """Stop an overlong :meth:`read` after its current item. Can be called from any thread."""
+        # Get the list before checking the time, so that it cannot belong to a later read.
+        turns = self._turns
         if self.reading_s > READ_S_MAX:
             turns.clear()
 
     def close(self) -> None:
-        """Read nothing more. The user's iterator stays open."""
+        """Stop reading. The user's iterator is left open."""
 
     def end_before(self, number: int, error: Exception) -> None:
-        """Drop the items from this one on, because it cannot be sent."""
+        """Truncate the input before item ``number``, which could not be sent due to ``error``."""
         self.count = number
         self.has_more = False
         self.error = error
 
 
 class ReusedResults(NamedTuple):
-    """The results of the items ``first`` to ``end - 1``, which the cache has had.
+    """Cached results for the items ``first`` to ``end - 1``.
 
     Attributes:
-        size_bytes: the size of their pickles.
+        size_bytes: the total size of the pickled results.
     """
 
     first: int
@@ -169,7 +182,7 @@ class ReusedResults(NamedTuple):
 
     @property
     def memory_bytes(self) -> int:
-        """About how much memory they take while they wait."""
+        """Approximate memory used by these results until they are consumed."""
         data_bytes = UNPICKLED_FACTOR * self.size_bytes
         return data_bytes + OUTCOMES_BYTES + RESULT_BYTES * (self.end - self.first)
 
@@ -178,19 +191,19 @@ Outcomes = ItemOutcomes | ReusedResults
 
 
 class Feeder(Protocol):
-    """Gives the items of a :class:`LoopInput` to a run."""
+    """Interface for sending the items of a :class:`LoopInput` to a loop's run."""
 
     def can_feed(self) -> bool:
-        """Whether items are left, and the run has capacity for them."""
+        """Return whether more items are available and the run has capacity for them."""
 
     def feed(self) -> Iterable[Outcomes]:
-        """Send the next items. Returns the outcomes of those that need no worker."""
+        """Send the next items, and return the outcomes of any that need no worker."""
 
     def note(self, outcomes: ItemOutcomes) -> Iterable[Outcomes]:
-        """Note outcomes from a worker. Returns those of other items that follow from them."""
+        """Record outcomes from a worker, and return the outcomes of any duplicate items."""
 
     def finish(self) -> None:
-        """Raise the feeder's last warnings, after the run has ended."""
+        """Issue the feeder's final warnings, after the run has finished."""
 
     def close(self) -> None:
-        """Free what the feeder holds."""
+        """Release the feeder's resources."""

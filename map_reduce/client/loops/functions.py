@@ -1,4 +1,4 @@
-"""Pickles the function of a loop, and finds the nodes that cannot run it."""
+"""Pickles a loop's function, and determines which nodes cannot run it."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ def pickle_code(
     item_packages: Iterable[str] = (),
     separate: SeparateBuffers | None = None,
 ) -> tuple[CodeBytes, set[Member]]:
-    """Return the job's functions as workers get them, and the nodes to avoid for their packages.
+    """Pickle the job's functions, and find the nodes to avoid because of package mismatches.
 
     Args:
-        function: the one that every item needs.
-        item_packages: those that workers need for the items themselves.
-        separate: receives the buffers, which are then not part of the code.
+        function: the function that is called for every item.
+        item_packages: the packages that workers need to unpickle the items.
+        separate: if given, receives the buffers, which are then excluded from the pickled code.
 
     Raises:
         FunctionError: the functions cannot be pickled.
-        ConfigError: no node has a package that they need.
+        ConfigError: the functions need a package that no node has.
     """
     if session.inline is not None:
         # Inline mode calls the script's own objects, so a token replaces the pickle.
@@ -49,14 +49,15 @@ def pickle_code(
     if used.installed and not session.is_embedded:
         from map_reduce.client.checks import package_check, required_modules
 
-        with contextlib.suppress(ClusterError):  # the run waits for that, or reports it
+        # If the cluster is unreachable, the run itself waits for it or reports the error.
+        with contextlib.suppress(ClusterError):
             session.recent_members()
         policy = job.options.on_package_mismatch
         if policy != "ignore":
             needs = required_modules.list_for_function(function, used)
             avoided |= package_check.require_modules(session, needs)
         others = package_check.check_packages(session, used.installed, policy)
-        # Nodes with other versions of packages are avoided only if some node remains.
+        # Avoid nodes with different package versions only if at least one other node remains.
         if not (avoided | others).issuperset(session.last_members):
             avoided |= others
     pickles = [data] if separate is None else [data, *separate.pickles]

@@ -22,11 +22,11 @@ from map_reduce.scheduling.loops.scheduler import LoopScheduler
 
 
 class LoopIdentity(NamedTuple):
-    """What does not change about a loop.
+    """The attributes of a loop that are fixed when it starts.
 
     Attributes:
-        length: the number of its items, if it is known.
-        step: names its function in the table of steps, as in "map(parse) at job.py:12".
+        length: the number of items, or None if it is unknown.
+        step: the function's label in the table of steps, such as "map(parse) at job.py:12".
     """
 
     job_id: str
@@ -46,11 +46,16 @@ def describe_loop(
     phase: str,
     failure: Failure | None,
 ) -> ShowLoop:
-    """Return the state of a loop that ``hosts`` nodes have shown. A failure overrides ``phase``."""
+    """Build the message that reports a loop's state to a node.
+
+    ``hosts`` is the number of nodes that have listed the loop as a job so far. If there is a
+    ``failure``, the phase is "failed" regardless of ``phase``.
+    """
     ledger = scheduler.ledger
     timeline = scheduler.metrics.timeline
     now_s = time.monotonic()
-    failures = Failures(scheduler.failures.count)  # a node can store this, so it gets no texts
+    # Include only the count and not the error messages, because a node may store this state.
+    failures = Failures(scheduler.failures.count)
     progress = describe_progress(identity, scheduler, "failed" if failure else phase, failures)
     metrics = scheduler.metrics.summarise(len(scheduler.nodes), scheduler.slots)
     if scheduler.has_cache:
@@ -98,7 +103,7 @@ def describe_loop(
 def _list_steps(
     identity: LoopIdentity, ledger: LoopLedger, work_s: float
 ) -> tuple[StepFigures, ...]:
-    """Return the steps of a pipeline that would do the same. The function has all of the time."""
+    """Return the steps of an equivalent pipeline, attributing all the time to the function."""
     source = "read items"
     if identity.length is not None:
         source = f"read {identity.length:,} item{'s' * (identity.length != 1)}"
@@ -113,7 +118,7 @@ def _list_steps(
 def describe_progress(
     identity: LoopIdentity, scheduler: LoopScheduler, phase: str, failures: Failures
 ) -> Progress:
-    """Return the progress of a loop, as that of a job with one stage."""
+    """Return a loop's progress in the form of a single-stage job."""
     ledger = scheduler.ledger
     metrics = scheduler.metrics
     tasks_total = ledger.tasks_done + len(ledger) + ledger.is_failing

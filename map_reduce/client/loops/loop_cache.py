@@ -1,8 +1,8 @@
 """Looks up the cached results for the items of a loop, from within the script.
 
 Results are stored under digests that the workers compute. For built-in types, the script computes
-the same digests. For any other item, it computes a different digest, under which a lane stores a
-link to the result (``execution/loops/linked_calls.py``).
+the same digests. For any other item, it computes a different digest, under which a call stream
+stores a link to the result (``execution/loops/linked_calls.py``).
 """
 
 from __future__ import annotations
@@ -33,16 +33,19 @@ from map_reduce.shipping.items import unpickle
 from map_reduce.util.user_warnings import warn
 
 WATCHED_ITEMS = 4096
-"""A loop warns if a later item repeats one of this many first ones. Release 0.5.0 gave such items
-of an iterator copies of the first answer, which is cheaper, but wrong if they are samples."""
+"""Number of initial items for which a loop warns if a later item duplicates one of them.
+
+For an iterator, release 0.5.0 gave such duplicates a copy of the first result. That is cheaper, but
+wrong if the duplicates are meant to be independent samples.
+"""
 
 
 class LoopCache:
-    """The cache, as one loop sees it. It warns at once if stored answers go unused.
+    """A loop's view of the cache. The constructor warns if cached call results will go unused.
 
     Attributes:
-        key: the key under which nodes store the new answers.
-        evictions: warns if the cache drops answers during the loop.
+        key: the cache key under which nodes store new call results.
+        evictions: warns if the cache evicts call results while the loop runs.
 
     Raises:
         ConfigError: the session has no cache, or a declared dependency is missing.
@@ -76,37 +79,40 @@ class LoopCache:
 
     @property
     def has_answers(self) -> bool:
-        """Whether anything was stored for the function when the loop began."""
+        """Whether the cache had any results for the function when the loop started."""
         return not self._reader.is_empty
 
     @property
     def tokens(self) -> ObjectTokens:
-        """Those of the function and of all items so far."""
+        """The object tokens of the function and of all items digested so far."""
         return tuple(sorted({*self._function_tokens, *self._digester.tokens}))
 
     def ask(self, item: Any, number: int) -> Question:
-        """Return the question for an item."""
+        """Build the cache query for an item."""
         if number == 0 and type(item) is dict:
             self._note_columns(item)
-        # With dedupe, the seed of a call follows from the worker's digest of its item.
+        # With dedupe, a call's seed is derived from the worker's digest of the item.
         lacks_place = self._loop.dedupes and digest_builtin_item([item]) is None
         values = self._loop.list_key_values(number, item, "its digest" if lacks_place else "")
         return Question(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
 
     def digest(self, values: Sequence[Any]) -> bytes:
-        """Return the digest of a question's values as they are now."""
+        """Return the digest of a cache query's values in their current state."""
         if (digest := digest_builtin_item(values)) is not None:
             return digest
         return SCRIPT_PREFIX + self._digester.digest(values)
 
     def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
-        """Return the answers to the first questions, or to all of them."""
+        """Return the cached result for each query, or None for a miss.
+
+        The list may cover only a prefix of the queries.
+        """
         found = self._answers.look_up(questions)
         self.note_used(answer.stored.id for answer in found if answer is not None)
         return found
 
     def note_call(self, number: int, question: Question) -> None:
-        """Warn if an item that is about to be called may have been paid for already."""
+        """Before a call is made for an item, warn if it may repeat an earlier paid call."""
         if self._before_first_call is not None:
             self._before_first_call()
             self._before_first_call = None
@@ -121,7 +127,7 @@ class LoopCache:
             )
 
     def note_used(self, ids: Iterable[int]) -> None:
-        """Note that items received these stored answers, and warn if two received the same."""
+        """Record which cached results were used, and warn if two items received the same one."""
         if self._used is not None:
             for subject, text in self._used.add(self._loop.label.text, ids):
                 self._used = None

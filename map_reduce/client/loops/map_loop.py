@@ -21,26 +21,26 @@ from map_reduce.system import signals
 from map_reduce.util.user_warnings import prepare_warning
 
 WAITING_BYTES_MAX = 256 << 20
-"""Maximum size of the results that wait for a slow reader, or for a slow item before them.
+"""Maximum size of the results buffered for a slow consumer, or behind a slow earlier item.
 
-At this size no items are added, and only items before these results are started.
+At this limit, no items are added, and only items that precede the buffered results are started.
 """
 
 TAKEN_BYTES_MIN = 1 << 20
-"""The run learns of consumed results in portions of this size, or sooner if memory is low."""
+"""Size of consumed results to accumulate before reporting them to the run, unless memory is low."""
 
 INPUT_WAIT_S_MAX = 3.0
-"""If the input keeps results or earlier items waiting for this long, the loop warns."""
+"""Time for which a blocked input can delay results or earlier items before the loop warns."""
 
 FEED_S_MAX = 0.2
-"""After adding items for this long, the loop looks for results."""
+"""Maximum time spent adding items before the loop checks for results."""
 
 BAR_S = 0.2
-"""How often the progress bar is drawn while no result arrives."""
+"""Interval at which the progress bar is redrawn while the loop waits for results."""
 
 
 class StartedRun(NamedTuple):
-    """A run, its feeder, and the subjects of the warnings that its start has raised."""
+    """A newly started run, its feeder, and the subjects of the warnings issued during startup."""
 
     run: LoopRun
     feeder: Feeder
@@ -48,11 +48,11 @@ class StartedRun(NamedTuple):
 
 
 class MapLoop:
-    """One use of ``server.map``.
+    """The state of one ``server.map`` call, which feeds its items and yields their results.
 
     Args:
-        start: is called when there is a first item.
-        default: the result of an item that is skipped, or ``...``.
+        start: starts the run. It is called only if the input has at least one item.
+        default: the result for a skipped item, or ``...`` to omit skipped items.
     """
 
     _run: LoopRun
@@ -74,16 +74,17 @@ class MapLoop:
         self._bar = ProgressBar(job.name, context.show_progress)
         skip = job.options.skip
         self._skips = None if skip is None else SkipLimit(skip, items.length)
-        self._waiting: dict[int, Outcomes] = {}  # by the numbers of their first items
+        self._waiting: dict[int, Outcomes] = {}  # keyed by the number of the first item
         self._waiting_bytes = 0
         self._items_done = 0
-        self._taken: list[int] = []  # the first items of outcomes that the run still counts
+        # The first item numbers of consumed outcomes that have not been reported to the run yet.
+        self._taken: list[int] = []
         self._taken_bytes = 0
         self._items_fed = 0
         self._warn_of_input: Callable[[str], None] | None = None
 
     def results(self, ordered: bool) -> Iterator[Any]:
-        """Yield the results. An error of the input is raised after those of the items before it."""
+        """Yield the results. An exception from the input is raised after the earlier results."""
         with closing(self._input):
             if not self._input.is_empty():
                 self._run, self._feeder, warned = self._start()
@@ -98,7 +99,9 @@ class MapLoop:
                     state = self._run.finish()
                     self._feeder.finish()
                 if state is not None:
-                    if state.failure is not None:  # such as too many counters in the last batch
+                    # The run can still fail at the end, for example if the last batch has too many
+                    # counters.
+                    if state.failure is not None:
                         raise self._run.fail(state.failure)
                     self._context.report_end(state, warned)
         if self._input.error is not None:
@@ -111,7 +114,7 @@ class MapLoop:
         self._run.watch(self._check_input)
 
     def _check_input(self) -> None:
-        """Cut a slow read short, and warn once if the input holds up results or earlier items.
+        """Interrupt a slow read, and warn once if the input delays results or earlier items.
 
         This runs in the driver's thread, because the user's thread can be blocked in the input.
         """
@@ -143,12 +146,13 @@ class MapLoop:
                 self._bar.make_room()
                 if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
                     # Too many items were skipped. As in a plain loop, the results before the error
-                    # still come out.
+                    # are still yielded.
                     yield from self._list_results(outcomes)[:count]
                     raise run.fail(skips.describe())
                 yield from self._list_results(outcomes)
         if skips is not None and items.error is None:
-            # The length of an iterator is known only here, and a limit can be a share of it.
+            # Check again, because the limit can be a fraction of the length, and an iterator's
+            # length is known only now.
             skips.length = items.count
             if skips.is_exceeded:
                 raise run.fail(skips.describe())
@@ -171,15 +175,16 @@ class MapLoop:
             return outcomes.values
         results = self._run.unpickle(outcomes)
         if self._default is not ...:
-            # The numbers rise, so all earlier positions are filled before each insertion.
+            # The numbers are in ascending order, so all earlier positions are filled before each
+            # insertion.
             for number in outcomes.left_out:
                 results.insert(number - outcomes.first, self._default)
         return results
 
     def _advance(self) -> None:
         """Add items, and wait for outcomes."""
-        # The ledger counts taken results until they are reported. It could hold back the very task
-        # for which this thread is about to wait.
+        # The ledger counts consumed results against the memory limit until they are reported. It
+        # could therefore hold back the very task that this thread is about to wait for.
         if self._taken and self._waiting_bytes + self._taken_bytes >= WAITING_BYTES_MAX:
             self._report_taken()
         run = self._run
@@ -197,7 +202,7 @@ class MapLoop:
         self._bar.show(run.progress)
 
     def _feed(self) -> float | None:
-        """Add items while there is capacity. Returns the timeout for the next outcomes."""
+        """Add items while there is capacity, and return how long to wait for outcomes."""
         deadline_s = time.monotonic() + FEED_S_MAX
         while self._has_capacity():
             start_s = time.monotonic()
@@ -206,11 +211,12 @@ class MapLoop:
             self._bar.make_room()
             self._keep(self._feeder.feed())
             self._items_fed = self._input.count
-            # Results that needed no worker, such as cached ones, can be yielded at once.
+            # Results that needed no worker, such as cached ones, can be yielded immediately.
             if self._items_done > done:
                 return 0.0
             if (taken_s := time.monotonic() - start_s) > BATCH_S_MIN and self._has_capacity():
-                return min(taken_s, BAR_S)  # the results need not wait for a slow input
+                # The input is slow, so check for results before reading more of it.
+                return min(taken_s, BAR_S)
             if start_s > deadline_s:
                 return 0.0
         return BAR_S if self._bar.is_shown else signals.TURN_S

@@ -1,4 +1,4 @@
-"""Tracks the members of a ring while a loop runs, and detects when no node answers any more."""
+"""Tracks the ring's membership while a loop runs, and detects when all nodes are unreachable."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ INTERVAL_S = 1.0
 
 
 class RingWatch:
-    """A thread that asks for the members periodically.
+    """A thread that periodically fetches the list of members.
 
     Args:
-        is_reachable: whether any node answers the loop itself.
-        on_members, on_loss: take each answer, or the error with which the loop has to end.
+        is_reachable: returns whether any node is responding to the loop's own requests.
+        on_members: called with each new list of members.
+        on_loss: called with the error that aborts the loop if the cluster is lost.
     """
 
     def __init__(

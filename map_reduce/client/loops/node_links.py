@@ -1,4 +1,4 @@
-"""Sends a loop's orders to one node, and receives the node's reports (``messages/loops.py``)."""
+"""Sends a loop's orders to one node, and receives that node's events (``messages/loops.py``)."""
 
 from __future__ import annotations
 
@@ -57,18 +57,18 @@ from map_reduce.session.cluster import Session
 from map_reduce.session.heartbeat import Attendance
 
 PIECE_BYTES = 1 << 20
-"""Data travels in pieces of this size. A message ends with the order that exceeds twice that."""
+"""Chunk size for transferring data. A message is sent once its orders exceed twice this size."""
 
 HOLD_S = 10.0
-"""How long a node can hold a request for events while it has none (long polling)."""
+"""Maximum time for which a node can hold a request for events while it has none (long polling)."""
 
 TIMEOUT_S_MIN = 5.0
-"""First timeout of a request. It doubles each time it expires, since the network can be slow."""
+"""Initial timeout of a request. It doubles each time it expires, in case the network is slow."""
 
 TIMEOUT_S_MAX = 120.0
 
 RETRY_S = 0.2
-"""Pause before a request to a silent node is repeated."""
+"""Delay before a request to an unresponsive node is retried."""
 
 _Reply = TypeVar("_Reply", bound=Message)
 _Outcome = TypeVar("_Outcome")
@@ -79,7 +79,10 @@ class LoopIsOver(Refused):
 
 
 class LinkIsCleared(Refused):
-    """A node has freed what a link had there. ``calls_started`` is as in its answer."""
+    """A node has discarded the state of a link after losing its connection to the script.
+
+    ``calls_started`` is copied from the node's ``LinkCleared`` response.
+    """
 
     def __init__(self, answer: LinkCleared) -> None:
         super().__init__("it lost its connection to this script")
@@ -87,30 +90,30 @@ class LinkIsCleared(Refused):
 
 
 class LinkListener(Protocol):
-    """Receives the replies from links. Any thread can call it, and it never waits."""
+    """Receives the responses from links. Its methods are thread-safe and never block."""
 
     def note_capacity(self, link: NodeLink, capacity: LoopCapacity) -> None: ...
 
     def note_events(self, link: NodeLink, events: list[LoopEvent]) -> None: ...
 
     def note_end(self, link: NodeLink, error: Exception) -> None:
-        """The link is of no more use."""
+        """Handle an error after which the link can no longer be used."""
 
     def call_soon(self, action: Callable[[], None]) -> None:
-        """Call a function in the thread that sends orders."""
+        """Schedule a function to be called in the thread that sends orders."""
 
 
 class NodeLink:
-    """The conversation with one node.
+    """A loop's connection to one node.
 
     Args:
-        number: higher than that of any earlier link of the loop.
-        data: all that the loop's orders can refer to, by name.
+        number: the link's sequence number, which is higher than for any earlier link of the loop.
+        data: the shared data that the loop's orders can refer to, keyed by name.
 
     Attributes:
-        is_silent: whether the node has failed to answer the latest request.
-        round_trip_s: the shortest time in which it has answered orders; 0 until then.
-        reached_s: when the latest orders that it has accepted were sent; 0 until then.
+        is_silent: whether the node failed to respond to the latest request.
+        round_trip_s: the shortest response time to orders so far, or 0 before the first response.
+        reached_s: the time at which the latest accepted orders were sent, or 0 if there are none.
     """
 
     _piece_bytes = PIECE_BYTES
@@ -136,13 +139,13 @@ class NodeLink:
         self._queue: deque[LoopOrder | SharedBytes] = deque()
         self._states: deque[ShowLoop] = deque(maxlen=1)
         self._data_sent: set[str] = set()
-        # Requests carry these counts, which makes it safe to repeat them: the node executes each
-        # message once, and keeps each event until a request confirms it.
+        # Requests carry these sequence numbers, which makes them safe to retry: the node executes
+        # each message once, and retains each event until a request acknowledges it.
         self._ordered = 0
         self._received = 0
 
     def queue(self, order: LoopOrder) -> None:
-        """Add an order, after the data that it needs. :meth:`flush` sends it."""
+        """Queue an order, preceded by any data that it needs. :meth:`flush` sends the queue."""
         for name in _list_needs(order):
             if name not in self._data_sent:
                 self._data_sent.add(name)
@@ -150,26 +153,28 @@ class NodeLink:
         self._queue.append(order)
 
     def show(self, state: ShowLoop) -> None:
-        """Send this state of the loop with the next orders, in place of any earlier one."""
+        """Queue the loop's state to be sent with the next orders, replacing any unsent state."""
         self._states.append(state)
 
     def drop_unused_data(self) -> None:
-        """Tell the node to delete the data that the script no longer holds."""
+        """Order the node to delete the data that the script no longer references."""
         for name in [name for name in self._data_sent if name not in self._data]:
             self._data_sent.remove(name)
             self._queue.append(DropData(name))
 
     def open(self) -> None:
-        """Begin to fetch events."""
+        """Start fetching events from the node."""
         raise NotImplementedError
 
     def flush(self) -> None:
-        """Send the queued orders soon, without waiting for another machine."""
+        """Start sending the queued orders, without blocking on the network."""
         raise NotImplementedError
 
     def close(self, *, ends_loop: bool) -> None:
-        """Fetch no more events, and drop the queued orders. ``ends_loop``: try once to notify the
-        node that the loop is over."""
+        """Stop fetching events, and discard the queued orders.
+
+        If ``ends_loop`` is true, make one attempt to notify the node that the loop has finished.
+        """
         self._queue.clear()
         if ends_loop:
             self._queue.append(EndLoop())
@@ -177,11 +182,13 @@ class NodeLink:
             self._states.clear()
 
     def join(self, deadline_s: float) -> None:
-        """After :meth:`close`, wait until the node has received the orders, or until that time."""
+        """After :meth:`close`, wait until the node receives the orders or the deadline passes."""
 
     def await_storing(self, deadline_s: float) -> bool:
-        """After :meth:`close`, wait until the node has stored the loop's answers, or until that
-        time. Returns whether it has confirmed that."""
+        """After :meth:`close`, wait until the node has cached the loop's call results.
+
+        Return whether the node confirmed this. The wait stops at the deadline.
+        """
         with suppress(ClusterError):
             while not self.is_silent:
                 reply = self._send(AwaitLoopAnswers(self._job_id))
@@ -190,7 +197,7 @@ class NodeLink:
         return False
 
     def _ask(self, message: Message, kind: type[_Reply]) -> _Reply:
-        """Send a request, and return its reply. Raises Refused if that is not of this kind."""
+        """Send a request and return the response. Raise Refused if it is not of type ``kind``."""
         reply = self._send(message)
         self.is_silent = False
         if isinstance(reply, kind):
@@ -205,11 +212,12 @@ class NodeLink:
         return self._session.peers.send(self.member.address, message)
 
     def _take_orders(self) -> Iterator[LoopOrder]:
-        """Empty the queues, the loop's state first. Data becomes orders that carry its pieces."""
+        """Drain the queues, starting with the loop's state. Data is yielded as chunked orders."""
         while True:
             try:
                 order = (self._states or self._queue).popleft()
-            except IndexError:  # a check beforehand would race with close() in another thread
+            except IndexError:
+                # Checking for an empty queue first would race with close() in another thread.
                 return
             if not isinstance(order, SharedBytes):
                 yield order
@@ -218,10 +226,15 @@ class NodeLink:
                     yield PutData(order.name, order.data[start : start + self._piece_bytes])
 
     def _pass_on(self, shared: SharedBytes) -> bool:
-        """Get data to the node as an upload that nodes share. Returns whether the node has it."""
+        """Try to deliver data as an upload that nodes can fetch from each other.
+
+        Return whether the node now has the data.
+        """
         if shared.give is None:
             return False
-        if not self._ordered:  # a silent node must not get the turn for which the others wait
+        # Check first that the node responds. The other links wait for the first upload, so it must
+        # not go to an unresponsive node.
+        if not self._ordered:
             self._order([])
         if (kept := shared.give(self.member)) is None:
             return False
@@ -240,8 +253,11 @@ class NodeLink:
         self._listener.note_capacity(self, capacity)
 
     def _fetch_events(self, hold_s: float) -> list[LoopEvent]:
-        """Return the next events, with all results inline. Printed lines are shown in this thread,
-        so if the script's output is slow, further lines wait on the node."""
+        """Fetch the next events, and download any results that are not inline.
+
+        Printed lines are displayed in this thread. If the script's output is slow, further lines
+        therefore stay buffered on the node.
+        """
         message = GetLoopEvents(self._job_id, self._number, self._received, self._ordered, hold_s)
         reply = self._ask(message, LoopEvents)
         if reply.has_printed:
@@ -285,9 +301,10 @@ class NodeLink:
 
 
 class LocalLink(NodeLink):
-    """The link to the node in this process. It needs no thread of its own."""
+    """A link to the embedded node. It needs no threads of its own."""
 
-    _piece_bytes = AMOUNT_MAX  # within a process, cutting data into pieces would only copy it
+    # Within one process, splitting data into chunks would only add copies.
+    _piece_bytes = AMOUNT_MAX
 
     def open(self) -> None:
         self._wake = partial(self._listener.call_soon, partial(self._try, self._receive))
@@ -305,7 +322,9 @@ class LocalLink(NodeLink):
     def _receive(self) -> None:
         if events := self._fetch_events(0.0):
             self._listener.note_events(self, events)
-            self._wake()  # there can be more, and the node can delete these
+            # Fetch again. There may be more events, and the request lets the node delete these
+            # ones.
+            self._wake()
 
     def _try(self, action: Callable[[], None]) -> None:
         try:
@@ -315,8 +334,11 @@ class LocalLink(NodeLink):
 
 
 class RemoteLink(NodeLink):
-    """The link to another process: one thread sends, and one waits for events. Both repeat a
-    request for as long as the node is silent, since only the loop can decide to drop it."""
+    """A link to a node in another process. One thread sends orders, and another polls for events.
+
+    Both threads keep retrying while the node is unresponsive, because only the loop's driver can
+    decide to drop a node.
+    """
 
     def open(self) -> None:
         self._has_orders = threading.Event()
@@ -344,7 +366,7 @@ class RemoteLink(NodeLink):
     def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except Exception as error:  # noqa: BLE001  the loop must not wait for a thread that is gone
+        except Exception as error:  # noqa: BLE001  otherwise the loop would wait for a dead thread
             self._listener.note_end(self, error)
 
     def _send(self, message: Message) -> Message:
@@ -352,7 +374,8 @@ class RemoteLink(NodeLink):
         while True:
             try:
                 return self._session.peers.send(self.member.address, message, timeout_s)
-            except (NotListening, NotTrusted):  # unlike silence, these are definite answers
+            except (NotListening, NotTrusted):
+                # Unlike a timeout, these errors are conclusive, so there is no retry.
                 raise
             except Unreachable as error:
                 self.is_silent = True
@@ -375,7 +398,8 @@ class RemoteLink(NodeLink):
                     self._order(orders)
                     orders = []
                     size_bytes = 0
-            # The first message goes even without orders, because its reply has the node's slots.
+            # Send the first message even without orders, because the response reports the node's
+            # slots.
             if orders or not (self._ordered or self._closed.is_set()):
                 self._order(orders)
 
@@ -385,12 +409,15 @@ class RemoteLink(NodeLink):
         is_first = True
         try:
             while not self._closed.is_set():
-                # If there is no connection to attend with, a quick request leaves one.
+                # The keep-alive request needs an idle connection. If there is none yet, a poll that
+                # returns immediately leaves one behind.
                 hold_s = HOLD_S if attendance.renew() or not is_first else 0.0
                 is_first = False
                 if events := self._fetch_events(hold_s):
                     self._listener.note_events(self, events)
-                else:  # a node that holds too many requests answers at once
+                else:
+                    # Avoid spinning, because a node with too many held requests responds
+                    # immediately.
                     self._closed.wait(RETRY_S / 10)
         except LoopIsOver:
             attendance.await_answer()

@@ -32,13 +32,17 @@ _NEVER_READ = (
 def present_results(
     results: Generator[T, None, None], iterables: Sequence[Iterable[Any]], *, can_skip: bool
 ) -> Generator[T, None, None]:
-    """Return the results as a generator that says in a notebook what it is. It has a length if
-    each item is sure to give a result, and the number of items is known."""
+    """Wrap the results of ``server.map`` in a generator whose repr is helpful in a notebook.
+
+    The generator supports ``len`` if the number of items is known and every item is guaranteed to
+    produce a result.
+    """
     unread = [*iterables]
     generator = _release_at_start(results, unread)
     generator.__qualname__ = _NAME  # type: ignore[attr-defined]
     is_counted = all(map(has_exact_length, iterables))
-    if not is_counted or count_items(iterables):  # zip([], results) rightly reads nothing
+    # Do not warn if the input is empty, because zip([], results) legitimately reads no results.
+    if not is_counted or count_items(iterables):
         weakref.finalize(generator, _warn_if_unread, weakref.ref(results), prepare_warning())
     if can_skip or not is_counted:
         return generator
@@ -46,22 +50,31 @@ def present_results(
 
 
 def _warn_if_unread(find_results: Callable[[], Any], warn: Callable[[str], None]) -> None:
-    """Run when the user's generator is dropped, or at exit. Only that generator holds the results,
-    so they are gone if it was closed."""
+    """Warn if the results were never iterated over.
+
+    This runs when the user's generator is garbage collected, or at exit. Only that generator
+    references the results, so the weak reference is dead if the generator was closed explicitly.
+    """
     results = find_results()
     if results is not None and inspect.getgeneratorstate(results) == inspect.GEN_CREATED:
         warn(_NEVER_READ)
 
 
 def _release_at_start(results: Iterator[T], unread: list[Any]) -> Generator[T, None, None]:
-    """Yield the results. A variable that still holds them must not keep the input in memory."""
+    """Yield the results, after releasing the references to the input in ``unread``.
+
+    A variable that still holds the generator must not keep the input in memory.
+    """
     unread.clear()
     with ShortTraceback():
         yield from results
 
 
 class _PassesForGenerator(type):
-    """Abstract classes such as ``Sized`` look for their methods in ``__mro__``."""
+    """A metaclass that makes a class look like a generator to ABCs such as ``Sized``.
+
+    These ABCs search ``__mro__`` for their methods.
+    """
 
     @property
     def __mro__(cls) -> tuple[type, ...]:
@@ -69,7 +82,7 @@ class _PassesForGenerator(type):
 
 
 class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  # type: ignore[type-arg]
-    """A proxy of a generator. Its base class hands the items on without running Python code."""
+    """A proxy for a generator that adds ``len``. Its base class forwards the items at C speed."""
 
     __slots__ = ("__weakref__", "_generator", "_unread")
 
@@ -97,6 +110,6 @@ class _GeneratorWithLength(itertools.compress, metaclass=_PassesForGenerator):  
         return length
 
 
-# Error messages show these names.
+# Make error messages name the generator type instead of this class.
 _GeneratorWithLength.__module__ = GeneratorType.__module__
 _GeneratorWithLength.__name__ = _GeneratorWithLength.__qualname__ = GeneratorType.__name__

@@ -1,4 +1,4 @@
-"""Runs a function on items that this process keeps adding during the run."""
+"""Runs a function on items that the script keeps adding while the run is in progress."""
 
 from __future__ import annotations
 
@@ -41,23 +41,23 @@ from map_reduce.shipping.items import pickle_items, unpickle_next
 from map_reduce.system.names import user_name
 
 NEW_ARGUMENT_BYTES_MIN = 8 << 20
-"""Minimum size at which nodes keep an array that first appears during a loop.
+"""Minimum size at which nodes cache an array that first appears in the middle of a loop.
 
-A smaller one is kept once a second batch needs it. If each call has its own array, keeping them
-would cost more round trips than sending them.
+A smaller array is cached once a second batch needs it. If each call has its own array, caching them
+would cost more round trips than simply sending them.
 """
 
 INLINE_BYTES_MAX = 4 << 10
-"""Maximum size of a batch inside an order. A larger one is a file, which its attempts share."""
+"""Maximum size of a batch sent inline in an order. A larger one is a file shared by attempts."""
 
 AHEAD_BYTES_MAX = 128 << 20
-"""Items in flight exceed this size only if they are needed to keep the workers busy."""
+"""Maximum size of the items in flight, unless more are needed to keep the workers busy."""
 
 ID_BYTES = 32
 
 
 class CallItem(NamedTuple):
-    """An item of a loop with limits. With a cache, its ``digest`` leads to its answer."""
+    """An item of a loop with call limits. With a cache, ``digest`` is the key for its result."""
 
     number: int
     item: Any
@@ -65,27 +65,27 @@ class CallItem(NamedTuple):
 
 
 class LoopRun:
-    """Takes items, numbered from 0, and returns their outcomes as they become ready.
+    """One run of a loop. It accepts items, numbered from 0, and returns outcomes as they complete.
 
-    One thread can add items while another one receives.
+    One thread can add items while another receives outcomes.
 
     Args:
-        job: has the loop's name and options, and the function for a replay.
-        limits: for its calls, if it has any. Then items come by :meth:`add_calls`.
-        has_answers: whether the cache has answers of earlier runs, which lanes can look up.
-        has_default: whether the loop puts a default in the place of a skipped item.
-        length: the number of items, if it is known.
-        avoided: nodes that get no items.
-        workers_max: how many batches can run at a time on all nodes together.
-        untaken_bytes_max: once this many bytes of outcomes are waiting for :meth:`note_taken`, only
-            the items before them are started.
-        prints_here: whether printed lines count as the script's own output. They get no labels,
-            and come from a cluster too.
-        sends_early_results: as in :class:`LoopSettings`. Only for an executor's calls.
+        job: provides the loop's name and options, and the function to store for a replay.
+        limits: the call limits, if any. With limits, items must be added with :meth:`add_calls`.
+        has_answers: whether the cache has results of earlier runs for call streams to look up.
+        has_default: whether the loop yields a default value for each skipped item.
+        length: the number of items, or None if it is unknown.
+        avoided: the nodes that must not receive items.
+        workers_max: the maximum number of concurrently running batches across all nodes.
+        untaken_bytes_max: the maximum size of the outcomes not yet reported to :meth:`note_taken`.
+            At this limit, only items that precede those outcomes are started.
+        prints_here: whether to treat printed lines as the script's own output. They are then
+            unlabelled, and are forwarded even from a cluster.
+        sends_early_results: see :class:`LoopSettings`. Use it only for an executor's calls.
 
     Attributes:
         latest: the latest update from the loop's scheduler.
-        last_state: its state at the end, after :meth:`finish` or :meth:`fail`.
+        last_state: the loop's final state, which is set by :meth:`finish` or :meth:`fail`.
     """
 
     def __init__(
@@ -115,15 +115,15 @@ class LoopRun:
         self._outcomes_received = 0
         self._concurrency = 0 if limits is None else limits.concurrency
         self._error: BaseException | None = None
-        # The references are weak: batches keep their data alive until they are done. When an entry
-        # disappears, the links tell their nodes to delete it.
+        # The references are weak, because each batch keeps its data alive until it is done. When an
+        # entry disappears, the links order their nodes to delete the data.
         self._data: weakref.WeakValueDictionary[str, SharedBytes] = weakref.WeakValueDictionary()
         rules = make_task_rules(job.options, tuple(sorted(avoided)), is_inline=self.is_inline)
         rules = replace(rules, timeout_s=rules.timeout_s or session.cluster.task_timeout_s_max)
         if prints_here:
             session.plain_loops.add(self.id)
             rules = replace(rules, sends_lines=not session.is_embedded)
-        # A node in this process cannot be cut off, so its share of the limits need not expire.
+        # An embedded node cannot be disconnected from the script, so its quota need not expire.
         lease_s = math.inf if session.is_embedded else ALLOWANCE_LEASE_S
         settings = LoopSettings(
             job_id=self.id,
@@ -139,7 +139,8 @@ class LoopRun:
         )
         self._scheduler = _create_scheduler(settings, limits, has_answers)
         if session.is_embedded and self._scheduler.has_cache:
-            from map_reduce.client.jobs import sigterm  # late: few loops have a cache
+            # Imported lazily, because few loops use the cache.
+            from map_reduce.client.jobs import sigterm
 
             sigterm.keep_answers_at_sigterm(session)
         self.latest = RunUpdate(batches_wanted=self._scheduler.batches_wanted)
@@ -154,7 +155,7 @@ class LoopRun:
 
     @property
     def is_inline(self) -> bool:
-        """Whether the thread that receives makes the calls."""
+        """Whether the run is in inline mode, where calls execute inside :meth:`receive`."""
         return self._session.inline is not None
 
     @property
@@ -163,37 +164,47 @@ class LoopRun:
 
     @property
     def batches_in_flight(self) -> int:
-        """How many batches have items whose outcomes were not received."""
+        """The number of batches for which some outcomes have not been received yet."""
         return self._batches_added - self.latest.batches_done
 
     @property
     def has_memory_for_items(self) -> bool:
-        """Whether the items in flight are small, or too few for each call to have a next one."""
+        """Whether the memory limit allows more items to be sent.
+
+        The limit is ignored while there are too few batches to have one queued behind each running
+        call.
+        """
         is_small = self._bytes_added - self.latest.bytes_done < AHEAD_BYTES_MAX
         return is_small or self.batches_in_flight < 2 * (self._concurrency or self.latest.slots)
 
     @property
     def has_outcomes(self) -> bool:
-        """Whether outcomes wait to be received. Ask this in the action of :meth:`watch`."""
+        """Whether outcomes are waiting to be received. Read this from a :meth:`watch` callback."""
         return self._scheduler.ledger.tasks_done > self._outcomes_received
 
     def watch(self, action: Callable[[], None]) -> None:
-        """Let the run's own thread call this several times a second. Its error ends the run."""
+        """Register a callback that the driver's thread calls several times per second.
+
+        An exception from the callback aborts the run.
+        """
         self._driver.on_tick = action
 
     def wake(self) -> None:
-        """Let the current or next :meth:`receive` return at once. For any thread."""
+        """Make the current or next :meth:`receive` return immediately. Thread-safe."""
         self._driver.updates.put(None)
 
     def was_cut_off_before(self, time_s: float) -> bool:
-        """Whether nodes have accepted its orders, but none that were sent since that time."""
+        """Return whether nodes have accepted orders, but none that were sent since ``time_s``."""
         return 0 < self._driver.reached_s < time_s
 
     def add(self, items: Sequence[Any], needs: ItemNeeds, item_s: float = 0.0) -> int:
-        """Send a batch whose items take about so long each, and return their size in bytes.
+        """Send a batch of items, and return their pickled size in bytes.
+
+        Args:
+            item_s: the expected processing time per item.
 
         Raises:
-            InputTypeError: an item cannot be pickled. None was sent.
+            InputTypeError: an item cannot be pickled. No items were sent.
         """
         chunks = [*pickle_chunks(items, self.items_added, False)]
         self._send(chunks, [b""] * len(chunks), needs, item_s)
@@ -202,14 +213,16 @@ class LoopRun:
     def add_calls(
         self, calls: Sequence[CallItem], needs: ItemNeeds, tokens: ObjectTokens = ()
     ) -> int:
-        """Send items of a loop with limits, and return their size in bytes. Their numbers rise,
-        but can have gaps. Each item counts as a batch.
+        """Send items of a loop with call limits, and return their pickled size in bytes.
+
+        The item numbers must increase, but can have gaps. Each item counts as one batch.
 
         Args:
-            tokens: those of the function and of all items so far. They are stored with the answers.
+            tokens: the object tokens of the function and of all items so far. They are stored with
+                the call results.
 
         Raises:
-            InputTypeError: an item cannot be pickled. None was sent.
+            InputTypeError: an item cannot be pickled. No items were sent.
         """
         chunks = [
             InlineItems(pickle_items([item], number), 1, number, False) for number, item, _ in calls
@@ -218,20 +231,22 @@ class LoopRun:
         return sum(len(chunk.data) for chunk in chunks)
 
     def note_taken(self, firsts: Sequence[int]) -> None:
-        """Note that the outcomes which begin with these items no longer wait."""
+        """Record that the outcomes starting at the item numbers ``firsts`` have been consumed."""
         self._driver.call_soon(partial(self._scheduler.ledger.note_taken, firsts))
 
     def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
-        """Count items that have needed no call, and the counters of their stored answers."""
+        """Record ``count`` items that needed no call, and the counters of their cached results."""
         self._driver.call_soon(partial(self._scheduler.ledger.note_reused, count, dict(counters)))
 
     def end_call_range(self) -> None:
-        """Record that a cached item follows the calls sent so far
-        (``scheduling/loops/outages.py``)."""
+        """Record that a cached item follows the calls sent so far.
+
+        See ``scheduling/loops/outages.py``.
+        """
         self._driver.call_soon(self._scheduler.end_call_range)
 
     def note_copies(self, copies: Sequence[ItemOutcomes]) -> None:
-        """Count items that received the outcome of an equal item."""
+        """Record the duplicate items that received a copy of an equal item's outcome."""
         skipped = [bad for copy in copies for bad in copy.bad]
         self._driver.call_soon(partial(self._scheduler.ledger.note_copies, len(copies), skipped))
 
@@ -243,7 +258,7 @@ class LoopRun:
         item_s: float = 0.0,
         tokens: ObjectTokens = (),
     ) -> None:
-        """Hand each chunk to the scheduler as a batch, with the data that it has to keep alive."""
+        """Pass each chunk to the scheduler as a batch, with the data that it must keep alive."""
         functions, side_inputs = needs.refer(self.id)
         common = (needs.code, *needs.shared)
         avoided = frozenset(member for shared in common for member in shared.avoided)
@@ -269,17 +284,20 @@ class LoopRun:
         self._driver.call_soon(partial(self._scheduler.add, *batches))
 
     def _offer(self, shared: SharedBytes, *, is_code: bool) -> None:
-        """Let the nodes keep large data, and pass it on to each other."""
+        """If the data is large, let the nodes cache it and forward it to each other."""
         is_new_argument = self._batches_added and not is_code and shared.name not in self._data
         kept_bytes_min = NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN
         if len(shared.data) >= (kept_bytes_min):
             shared.give = self._session.uploads.offer(shared.data, are_functions=is_code)
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:
-        """Return the new outcomes; none if the time is over, or the update had none.
+        """Wait for an update, and return the new outcomes.
+
+        The list is empty if the timeout expires or the update contains no outcomes.
 
         Raises:
-            MapReduceError: as :meth:`JobHandle.result`, after the outcomes before the bad item.
+            MapReduceError: as for :meth:`JobHandle.result`, once the outcomes before the bad item
+                have been returned.
         """
         self._session.check_usable()
         if self.latest.failure is not None:
@@ -288,8 +306,8 @@ class LoopRun:
             raise self._error
         outcomes: list[ItemOutcomes] = []
         updates = self._driver.updates
-        # Wait for one update, and then empty the queue. An error is kept for the next call, so that
-        # the caller first gets the outcomes before it.
+        # Wait for one update, and then drain the queue. An error is deferred to the next call, so
+        # that the caller first gets the outcomes that precede it.
         with suppress(Empty):
             latest = self._await_update(timeout_s)
             while not isinstance(latest, BaseException):
@@ -302,10 +320,10 @@ class LoopRun:
         return outcomes
 
     def _await_update(self, timeout_s: float | None) -> RunUpdate | BaseException | None:
-        """Return the driver's next update. Raises Empty after the timeout.
+        """Return the driver's next update, or raise Empty after the timeout.
 
-        In inline mode, make the next call meanwhile, unless an outcome waits. The scheduler orders
-        one attempt at a time, so no call is made before its result is wanted.
+        In inline mode, first run the next call, unless an outcome is already waiting. The scheduler
+        starts one attempt at a time, so no call is made before its result is needed.
         """
         updates = self._driver.updates
         if (pool := self._session.inline) is None:
@@ -315,7 +333,7 @@ class LoopRun:
             return updates.get(timeout=timeout_s)
 
     def unpickle(self, outcomes: ItemOutcomes) -> list[Any]:
-        """Return the results. Raises UserCodeError if they do not unpickle here."""
+        """Unpickle the results in ``outcomes``. Raise UserCodeError if that fails."""
         values: list[Any] = []
         for _, part in read_result_lists(io.BytesIO(outcomes.results), self.id, unpickle_next):
             values += part
@@ -323,22 +341,30 @@ class LoopRun:
         return values
 
     def fail(self, failure: Failure) -> Exception:
-        """End the loop as failed, and return the exception for that. With a cache, the calls in
-        flight get a moment to end first."""
+        """Mark the loop as failed, and return the exception to raise.
+
+        With a cache, calls in flight are first given a short time to finish.
+        """
         from map_reduce.client.reporting.failures import to_exception
 
         self._end("failed", failure)
         return to_exception(failure)
 
     def finish(self) -> PastJob | None:
-        """End the loop as done, and return its last state; None if it has ended before.
-        Like :meth:`fail`, this waits until the answers are stored."""
+        """Mark the loop as done and return its final state, or None if it had already stopped.
+
+        Like :meth:`fail`, this method waits until the call results are cached.
+        """
         return self._end("done", None)
 
     def close(self) -> None:
-        """End the loop as cancelled, unless it has ended. This never waits, but the next use
-        of the cache and the script's exit wait until the answers are stored."""
-        self.watch(lambda: None)  # the action's owner is freed at once, and with it the input
+        """Cancel the loop, unless it has already stopped.
+
+        This method never blocks. Instead, the next use of the cache and the script's exit wait
+        until the call results are stored.
+        """
+        # Drop the callback, so that its owner and the loop's input can be freed immediately.
+        self.watch(lambda: None)
         self._driver.close()
         if self._session.inline is not None:
             self._session.inline.clean_up(self.id)

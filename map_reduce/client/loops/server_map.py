@@ -1,7 +1,7 @@
-"""Implements ``server.map``: checks its arguments, and chooses how its items run.
+"""Implements ``server.map``: validates its arguments, and chooses how to run its items.
 
-Items go to borrowed workers (``map_loop.py``), unless the call needs a feature that only jobs have
-(``windows.py``).
+The script sends the items directly to workers (``map_loop.py``), unless the call needs a feature
+that only jobs have (``windows.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.util.user_warnings import one_run, warnings_so_far
 
 REPEATED_BYTES_MIN = 1 << 20
-"""Minimum size of a repeated array that is sent only once. Smaller ones go with each batch."""
+"""Minimum size at which a repeated array is sent only once, instead of with every batch."""
 
 
 def map_items(
@@ -56,7 +56,7 @@ def map_items(
     default: Any,
     read_in_thread: bool = False,
 ) -> Iterator[Any]:
-    """Check the arguments at once, and return the results; see :meth:`ServerInterface.map`."""
+    """Validate the arguments eagerly, and return an iterator; see :meth:`ServerInterface.map`."""
     name = arguments.name_call("map", arguments.check_function("map", function, can_be_async=True))
     length = count_items(iterables)
     if len(iterables) > 1:
@@ -65,12 +65,13 @@ def map_items(
     options = arguments.check_pipeline_options(without_time_limit(options))
     has_default = default is not ...
     if has_default and options.skip is None:
-        # A failed item is skipped, and the loop puts the default in its place.
+        # A failed item is skipped, and the loop substitutes the default for it.
         options = replace(options, on_bad_record=Skip(share=1.0))
-    # Chunks in the cache would keep a failure, but the next run has to call that item again.
+    # Caching whole chunks would also cache a failure, but the next run must retry the failed item.
     is_managed = has_default and bool(options.cache)
     policy = arguments.choose_step_policy("map", function, **limits, is_managed=is_managed)
-    # A lane gets its items while it runs, but no message reaches a running attempt on an engine.
+    # A call stream receives its items while it runs, but an engine cannot deliver messages to a
+    # running attempt.
     has_calls_on_engine = policy is not None and context.session.uses_engine
     needs_jobs = has_calls_on_engine or (
         policy is None and (options.cache or maps.is_ready_made(function))
@@ -125,10 +126,11 @@ def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engi
 
 
 def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -> bool:
-    """Whether each of the first items needs a batch of its own.
+    """Return whether each of the first items needs a batch of its own.
 
-    A batch is one pickle, so its calls share an object that is in several of its items or results.
-    A long collection that begins with plain values, such as numbers, goes in batches at once.
+    A batch is a single pickle, so an object that occurs in several of its items or results is
+    shared between those calls. A long collection that starts with plain values, such as numbers, is
+    batched from the start.
     """
     if length is None or length <= SINGLE_ITEMS + 1 or not all(map(keeps_its_items, iterables)):
         return True
@@ -137,8 +139,11 @@ def _must_start_singly(iterables: Sequence[Iterable[Any]], length: int | None) -
 
 
 def _find_packages(item: Any) -> set[str]:
-    """Return the packages of an item or of its fields, which a worker imports to unpickle it. A
-    function of frames often does not name pandas."""
+    """Return the packages that a worker imports to unpickle an item or its tuple elements.
+
+    The function alone does not reveal them. For example, a function that processes data frames
+    often does not refer to pandas.
+    """
     item = item.value if type(item) is ItemSnapshot else item
     fields = item if issubclass(type(item), tuple) else [item]
     kinds = {type(field.value if type(field) is ItemSnapshot else field) for field in fields}
@@ -153,10 +158,12 @@ def _start(
     items: LoopInput,
     default: Any,
 ) -> map_loop.StartedRun:
-    """Pickle the function, and start a run with the feeder for batches or for lanes."""
+    """Pickle the function, and start a run with the feeder for batches or for call streams."""
     session.check_usable()
-    if not job.options.cache:  # with the cache, no item may need a worker
-        session.expect_work(items.length)  # workers start while the function is pickled
+    # Start the workers while the function is being pickled. With the cache, do not start them yet,
+    # because all results may be cached.
+    if not job.options.cache:
+        session.expect_work(items.length)
     with one_run():
         if policy is not None and not job.options.cache:
             arguments.warn_of_unused_version(loop.label.text, policy)
@@ -203,8 +210,11 @@ def _start(
 def _take_repeated_arrays(
     iterables: Sequence[Iterable[Any]],
 ) -> tuple[list[Iterable[Any]], dict[int, Any]]:
-    """Return the iterables without the large arrays of ``itertools.repeat``, and these arrays by
-    their places. They travel once, with the function."""
+    """Extract the large arrays that are passed as ``itertools.repeat(array)``.
+
+    Return the iterables with placeholders for those arrays, and a dict of the arrays keyed by
+    argument position. The arrays are then sent only once, with the function.
+    """
     others = list(iterables)
     arrays = {}
     array_type = getattr(sys.modules.get("numpy"), "ndarray", None)

@@ -15,13 +15,13 @@ least this number, and at least this multiple of the items so far."""
 
 
 class SkipLimit:
-    """Applies ``on_bad_record`` to the outcomes of a loop, in the order in which it hands them out.
+    """Applies ``on_bad_record`` to a loop's outcomes, in the order in which they are yielded.
 
-    With ``dedupe``, a share holds separately for the items that failed and for those that are equal
-    to one of them.
+    With ``dedupe``, a fractional limit applies separately to the failed items and to their
+    duplicates.
 
     Attributes:
-        length: the number of items, as soon as it is known.
+        length: the total number of items, or None while it is unknown.
     """
 
     def __init__(self, skip: Skip, length: int | None) -> None:
@@ -31,7 +31,11 @@ class SkipLimit:
         self._examples: list[BadRecord] = []
 
     def count(self, outcomes: Outcomes, has_default: bool) -> int | None:
-        """Count outcomes. If an item is too many, return how many of their results precede it."""
+        """Count the skipped items in ``outcomes``, and check them against the limit.
+
+        Return None if the limit is not exceeded. Otherwise, return the number of results in
+        ``outcomes`` that precede the item that exceeds it.
+        """
         before = self._skipped
         self._items = self._items + outcomes.end - outcomes.first
         if self._skip.share is not None and any(
@@ -53,7 +57,7 @@ class SkipLimit:
         return max(self._skipped, self._equal_skipped) > self._count_allowed()
 
     def describe(self) -> Failure:
-        """Return the failure of a loop whose limit is exceeded."""
+        """Return the failure to report when the skip limit is exceeded."""
         if self._skip.share is None:
             many = f"{format_count(self._skipped, 'record')} cannot be processed"
             return too_many_bad(f"{many}, and at most {self._skip.up_to} may be", self._examples)

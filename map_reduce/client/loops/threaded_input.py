@@ -1,4 +1,4 @@
-"""Reads the input of a ``server.map`` in a thread, so that no result waits for the next item.
+"""Reads the input of a ``server.map`` in a thread, so that a blocked input does not delay results.
 
 The thread reads only on request: at most one batch, and only when all earlier items were sent. The
 loop therefore reads no further ahead than it would without a thread.
@@ -21,15 +21,17 @@ from map_reduce.util.size_meter import SizeMeter
 
 
 class ThreadedInput(LoopInput):
-    """An input whose :meth:`read` never waits, but returns the items that have arrived."""
+    """A ``LoopInput`` whose :meth:`read` never blocks, and returns the items buffered so far."""
 
     def __init__(
         self, items: Iterator[Any], length: int | None, *, start_singly: bool, can_change: bool
     ) -> None:
         super().__init__(items, length, start_singly=start_singly, can_change=can_change)
-        self._requests: SimpleQueue[int] = SimpleQueue()  # numbers of items; 0 ends the thread
+        # Each request is a number of items to read. A request of 0 stops the thread.
+        self._requests: SimpleQueue[int] = SimpleQueue()
         self._batch_size = 1
-        self._lock = threading.Lock()  # for the rest
+        # This lock guards the attributes below.
+        self._lock = threading.Lock()
         self._arrived: deque[Any] = deque()
         self._is_requested = self._has_ended = self._is_closed = False
         self._read_error: BaseException | None = None
@@ -66,7 +68,7 @@ class ThreadedInput(LoopInput):
         return items
 
     def close(self) -> None:
-        """Let the thread end. If it waits for an item, it ends when that comes."""
+        """Stop the reader thread. If it is blocked on the input, it exits after the next item."""
         self._is_closed = True
         self._requests.put(0)
 
@@ -75,7 +77,7 @@ class ThreadedInput(LoopInput):
         while has_more and (size := self._requests.get()) and not self._is_closed:
             try:
                 has_more = self._fetch(size)
-            except BaseException as error:  # noqa: BLE001  the loop's thread raises it
+            except BaseException as error:  # noqa: BLE001  re-raised in the user's thread
                 has_more = False
                 self._read_error = error
             with self._lock:
@@ -83,7 +85,7 @@ class ThreadedInput(LoopInput):
                 self._announce()
 
     def _fetch(self, size: int) -> bool:
-        """Read up to ``size`` items. Returns False at the end of the input."""
+        """Read up to ``size`` items. Return False at the end of the input."""
         meter = SizeMeter()
         items = []
         due = 1

@@ -1,9 +1,13 @@
 """Runs ``server.map`` as successive jobs, each on a *window* of the items.
 
-Three cases need a job: a ready-made map; the cache in a loop without rate or concurrency limits,
-where results are stored in chunks; and such limits on an engine, where messages cannot reach a
-running attempt. A list of typical size is one window. Other inputs start with a small window,
-followed by increasingly large ones.
+Three cases need a job:
+
+- a built-in map;
+- the cache in a loop without call limits, where results are stored in chunks;
+- call limits on an engine, which cannot deliver messages to a running attempt.
+
+A list of typical size is a single window. Other inputs start with a small window, followed by
+increasingly large ones.
 
 The items are split into the chunks that the cache uses (``inputs/stable/item_splits.py``), and each
 window consists of whole chunks. Item numbers and cache keys therefore do not depend on where the
@@ -38,7 +42,7 @@ from map_reduce.messages.tally import Failures
 from map_reduce.util.plurals import format_count
 
 WHOLE_ITEMS_MAX = 100_000
-"""An input whose length is known to be at most this is one window, if its bytes fit."""
+"""Maximum known input length that is run as a single window, provided it fits in ``BYTES_MAX``."""
 
 FIRST_ITEMS, GROWTH, ITEMS_MAX = 1 << 12, 3, 1 << 22
 """A window has ``GROWTH`` times the items before it, within these bounds."""
@@ -46,11 +50,11 @@ FIRST_ITEMS, GROWTH, ITEMS_MAX = 1 << 12, 3, 1 << 22
 BYTES_MAX = 128 << 20
 
 READ_S_MIN, READ_S_MAX = 0.5, 10.0
-"""A slow input is read for as long as the run has taken so far, within these bounds."""
+"""Bounds on the time spent reading one window. Within them, the limit is the run's elapsed time."""
 
 
 class MapStep(NamedTuple):
-    """The only step of the jobs. ``limits`` are its keywords, which have given the ``policy``."""
+    """The single step of each window's job. ``policy`` is derived from the keywords ``limits``."""
 
     name: str
     function: Callable[..., Any]
@@ -66,7 +70,7 @@ def map_in_windows(
     options: Options,
     ordered: bool,
 ) -> Iterator[Any]:
-    """Check the step at once, and return the results."""
+    """Validate the step eagerly, and return an iterator over the results."""
     name, function, limits, policy = step
 
     def build(data: ItemInput, options: Options) -> pipeline.Pipeline[Any]:
@@ -80,7 +84,8 @@ def map_in_windows(
         return handle
 
     build(ItemInput((), keyed=False, length=length), options)
-    is_one_job = bool(policy and policy.dedupe)  # no job knows the answers of an earlier one
+    # Deduplication needs a single job, because a job cannot see an earlier job's call results.
+    is_one_job = bool(policy and policy.dedupe)
     if is_one_job and all(find_length(iterable) is None for iterable in iterables):
         raise ConfigError(
             f"{name}: on Dask, Ray and Spark, dedupe=True needs all items at once, but the input "
@@ -89,13 +94,14 @@ def map_in_windows(
     rate_per_s = policy.rate_per_s if policy else 0.0
     loop = WindowLoop(start, options, length, rate_per_s, is_one_job=is_one_job)
     new_bar = partial(WindowBar, name, runner.show_progress, length)
-    # A longer list changes its last chunk in the cache, so these are as short as they can be.
+    # Appending to a list invalidates its last cached chunk, so keep chunks as short as possible.
     chunk_items = runner.session.cluster.items_per_chunk if policy else 1
     return loop.results(iterables, chunk_items, new_bar, ordered)
 
 
 class WindowBar(ProgressBar):
-    """Shows the progress of a window's job as that of all items, and one summary for all jobs."""
+    """A progress bar that spans all windows of a loop, and prints one summary for all their
+    jobs."""
 
     def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
         super().__init__(name, shown)
@@ -111,12 +117,13 @@ class WindowBar(ProgressBar):
         items = ItemProgress(done, self._length or 0, Failures(self._summary.failed) + own.failures)
         item_s = None
         if progress.left is not None and done < window.stop:
-            # The job knows its recent pace, in which items from the cache do not count.
+            # Use the job's own estimate, which reflects its recent throughput and excludes cached
+            # items.
             item_s = progress.left.likely_s / (window.stop - done)
         super().show(at_even_pace(items, time.monotonic() - self._start_s, item_s))
 
     def add_job(self, job: JobStatus, time_s: float) -> None:
-        """Count the job of a window, which has ended."""
+        """Add a window's finished job to the summary."""
         self._summary = self._summary.plus(RunSummary.of(job, time_s))
         if job.failure is not None:
             self.summarize_all(is_done=False)
@@ -127,13 +134,14 @@ class WindowBar(ProgressBar):
 
 
 class WindowLoop:
-    """Reads the windows, and hands out the results of their jobs.
+    """Reads the input window by window, runs a job for each window, and yields the results.
 
     Args:
-        start: submits the job for some items. It is told whether the loop has used a GPU node.
-        length: the number of items, if it is known.
-        rate_per_s: the limit for calls; 0 if there is none.
-        is_one_job: whether all items are one window, whatever their size.
+        start: submits the job for a window. Its last argument is whether the loop has already used
+            a GPU node.
+        length: the number of items, or None if it is unknown.
+        rate_per_s: the rate limit in calls per second, or 0 for no limit.
+        is_one_job: whether to put all items into a single window, regardless of their size.
     """
 
     def __init__(
@@ -154,7 +162,8 @@ class WindowLoop:
         self._has_more = True
         self._had_gpus = False
         self._items_read = self._skipped = 0
-        self._warned: set[str] = set()  # the subjects of the run's warnings
+        # The subjects of the warnings that have already been issued.
+        self._warned: set[str] = set()
 
     def results(
         self,
@@ -163,7 +172,7 @@ class WindowLoop:
         new_bar: Callable[[], WindowBar],
         ordered: bool,
     ) -> Iterator[Any]:
-        """Yield the results. An error of the input is raised after those of the items before it."""
+        """Yield the results. An exception from the input is raised after the earlier results."""
         began_s = time.monotonic()
         ended_s = -math.inf
         chunks = self._cut(iterables, items_per_chunk)
@@ -204,7 +213,8 @@ class WindowLoop:
         if self._length is not None and self._length <= WHOLE_ITEMS_MAX:
             end = WHOLE_ITEMS_MAX + 1
             deadline_s = math.inf
-        elif skip is not None and skip.share not in (None, 1):  # few items say nothing of a share
+        elif skip is not None and skip.share not in (None, 1):
+            # A fractional skip limit is meaningless for a few items, so wait for a full window.
             deadline_s = math.inf
         window = []
         size_bytes = 0
@@ -247,6 +257,10 @@ class WindowLoop:
             handle.release()
 
     def _skips_left(self, skip: Skip) -> int:
-        """A share is that of all items or, if their number is unknown, of those read so far."""
+        """Return how many more items the loop can skip.
+
+        A fractional limit applies to all items or, if their number is unknown, to those read so
+        far.
+        """
         of_share = int((skip.share or 0) * (self._length or self._items_read))
         return max(0, (skip.up_to or of_share) - self._skipped)
