@@ -430,6 +430,6 @@ def _explain(call: tuple[Any, ...], error: Exception) -> str:
     parts |= {f"the argument {name!r}": value for name, value in keywords.items()}
     for where, part in parts.items():
         if (sentence := find_unpicklable(part, lambda value: _dump(value)[0][0])) is not None:
-            advice = advice_for_item(sentence).replace("that map needs", "that the function needs")
-            return f"{where} of the call cannot be sent to workers: {sentence} {advice}"
+            hint = advice_for_item(sentence).replace("that map needs", "that the function needs")
+            return f"{where} of the call cannot be sent to workers: {sentence} {hint}"
     return f"the call cannot be pickled: {error}"

@@ -82,17 +82,17 @@ class _SentCalls:
         self.ranges = ranges
         self.needs = needs
         self.pacer = pacer
-        self.count = self.missing = sum(len(one.calls) for one in ranges)
+        self.count = self.missing = sum(len(call_range.calls) for call_range in ranges)
         self.answered: list[tuple[int, int]] = []
         self.sent_s = time.monotonic()
 
     def select(self, start: int, end: int) -> Iterator[CallRange]:
         """Yield the batch's calls from index ``start`` up to, but not including, ``end``."""
         offset = 0
-        for one in self.ranges:
-            if offset < end and start < offset + len(one.calls):
-                yield one.cut(max(0, start - offset), end - offset)
-            offset += len(one.calls)
+        for call_range in self.ranges:
+            if offset < end and start < offset + len(call_range.calls):
+                yield call_range.cut(max(0, start - offset), end - offset)
+            offset += len(call_range.calls)
 
     def list_unanswered(self) -> list[CallRange]:
         ranges = list[CallRange]()
@@ -194,7 +194,7 @@ class CallDispatcher(BaseDispatcher):
                 dropped += (calls for _, calls, _ in queue.ranges)
                 self._ended += queue.calls
             self._can_send.notify()
-        if not any(one.is_open and one._threads for one in [*_DISPATCHERS]):
+        if not any(dispatcher.is_open and dispatcher._threads for dispatcher in [*_DISPATCHERS]):
             interrupts.CTRL_C.unwatch()
         for calls in dropped:
             if self._broken is None:
@@ -260,7 +260,8 @@ class CallDispatcher(BaseDispatcher):
             queue.shares = queue.shares or [pacer.share(queue.calls, self._slots)] * self._slots
             share = queue.shares.pop()
         capacity = max(1, min(pacer.size(max(batch_s, 2 * self._round_trip_s)), share))
-        capacity = 1 if self._go_singly else capacity
+        if self._go_singly:
+            capacity = 1
         ranges = list[CallRange]()
         size_bytes = 0
         end = self._added
@@ -303,7 +304,7 @@ class CallDispatcher(BaseDispatcher):
 
     def _add_to_run(self, batch: _SentCalls) -> None:
         self.session.check_usable()
-        calls = [call for one in batch.ranges for call in one.calls]
+        calls = [call for call_range in batch.ranges for call in call_range.calls]
         with self._run_lock:
             # A batch that was taken just before an abort must not start a new job.
             if self._abort_error is not None:
@@ -343,13 +344,13 @@ class CallDispatcher(BaseDispatcher):
             self._context.report_end(state, {left_out_subject(run.id)}, self._warn)
 
     def _receive(self, run: LoopRun) -> None:
-        arrived = run.receive(TURN_S)
+        received = run.receive(TURN_S)
         with self._can_send:
             self._slots = min(run.latest.slots, self._workers_max or run.latest.slots)
             self._round_trip_s = run.latest.round_trip_s
             if self._queues and self._has_capacity():
                 self._can_send.notify()
-        for outcomes in arrived:
+        for outcomes in received:
             values = run.unpickle(outcomes)
             # This result means that the initializer has failed (``workers/preparation.py``).
             if values and isinstance(values[0], BrokenExecutor):
@@ -362,18 +363,21 @@ class CallDispatcher(BaseDispatcher):
         """Close a run, and return its unfinished batches, oldest first."""
         with self._run_lock, self._can_send:
             run.close()
-            self._run, batches, self._running = None, [*self._running.values()], {}
+            batches = [*self._running.values()]
+            self._run = None
+            self._running = {}
             self._can_send.notify()
         return batches
 
     def _interrupt_run(self, run: LoopRun) -> None:
         self._is_interrupted = False
-        for place, batch in enumerate(self._close_run(run)):
+        for index, batch in enumerate(self._close_run(run)):
             first, *others = batch.list_unanswered()
-            ended = int(place < self._slots)  # the later batches have waited for a worker
-            if ended:
+            # Only one batch per slot was running. The later ones were still waiting for a worker.
+            interrupted = int(index < self._slots)
+            if interrupted:
                 self._fail([first.cut(0, 1)], _describe_stop())
-            if rest := [calls for calls in (first.cut(ended), *others) if calls.calls]:
+            if rest := [calls for calls in (first.cut(interrupted), *others) if calls.calls]:
                 self._send(_SentCalls(rest, batch.needs, batch.pacer))
 
     def _abort_run(self, run: LoopRun, error: Exception) -> None:
@@ -403,8 +407,8 @@ class CallDispatcher(BaseDispatcher):
                 del self._running[first]
                 if self._queues:
                     self._can_send.notify()
-        for place, number in enumerate(outcomes.left_out):
-            bad = outcomes.bad[place] if place < len(outcomes.bad) else None
+        for index, number in enumerate(outcomes.left_out):
+            bad = outcomes.bad[index] if index < len(outcomes.bad) else None
             values.insert(number - outcomes.first, _describe_skipped(bad))
         taken = 0
         for calls in batch.select(*span):
@@ -438,11 +442,11 @@ def finish_executors(session: Session | None = None, *, aborts: bool = False) ->
     executors of all sessions, but not to pools.
     """
     dispatchers = [
-        one
-        for one in [*_DISPATCHERS]
-        if (one.session is session if session else not one.serves_pool)
+        dispatcher
+        for dispatcher in [*_DISPATCHERS]
+        if (dispatcher.session is session if session else not dispatcher.serves_pool)
     ]
-    had_calls = any(one.has_calls for one in dispatchers)
+    had_calls = any(dispatcher.has_calls for dispatcher in dispatchers)
     for dispatcher in dispatchers:
         (dispatcher.abort if aborts else dispatcher.close)()
     for dispatcher in dispatchers:

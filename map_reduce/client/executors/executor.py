@@ -159,7 +159,7 @@ class ClusterExecutor(concurrent.futures.Executor):
         at_a_time = RANGE_CALLS if all(map(keeps_its_items, iterables)) else 1
         can_change_function = any(map(_can_run_user_code, iterables))
         function: SharedFunction | None = None
-        while some := [*islice(rows, at_a_time)]:
+        while next_rows := [*islice(rows, at_a_time)]:
             self._dispatcher.check_open()
             try:
                 if function is None or (can_change_function and function.has_state):
@@ -168,7 +168,7 @@ class ClusterExecutor(concurrent.futures.Executor):
                 results.take(results.count, [error])
                 results.count += 1
                 break
-            self._queue_calls(function, some, results)
+            self._queue_calls(function, next_rows, results)
         return results.results(deadline_s)
 
     def _queue_calls(

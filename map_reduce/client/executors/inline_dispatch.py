@@ -77,9 +77,9 @@ class InlineDispatcher(BaseDispatcher):
         try:
             run = self._take_idle_run() or LoopRun(self._context.session, self._job)
             run.add([call], needs)
-            while not (arrived := run.receive(signals.TURN_S)):
+            while not (received := run.receive(signals.TURN_S)):
                 continue
-            [outcome] = run.unpickle(arrived[0])
+            [outcome] = run.unpickle(received[0])
         except BaseException as error:
             if run is not None:
                 run.close()

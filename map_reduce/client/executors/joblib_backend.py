@@ -82,7 +82,8 @@ class _BackendOfParallel(AutoBatchingMixin, JoblibBackend):  # type: ignore[misc
         )
 
     def configure(self, n_jobs: int = -1, parallel: Any = None, **given: Any) -> int:
-        self.parallel, given = parallel, {**self.backend_kwargs, **given}
+        self.parallel = parallel
+        given = {**self.backend_kwargs, **given}
         effective = self.effective_n_jobs(n_jobs)
         self._pool = check_pool_arguments(
             None if n_jobs == -1 else effective,

@@ -149,8 +149,8 @@ class ServerPool(multiprocessing.pool.Pool):
         self._state = RUN
         # Unfinished results keep the pool alive. The finalizer uses a new thread, because the
         # garbage collector can run in a thread that holds the dispatcher's lock.
-        ending = threading.Thread(target=tasks.terminate, name="map-reduce-close")
-        finalizer = weakref.finalize(self, ending.start)
+        terminator = threading.Thread(target=tasks.terminate, name="map-reduce-close")
+        finalizer = weakref.finalize(self, terminator.start)
         finalizer.atexit = False
         tasks.owned.callback(finalizer.detach)
 

@@ -170,7 +170,7 @@ class PoolTasks:
         count = 0
         try:
             for count, task in enumerate(tasks, 1):
-                is_refused = not self._dispatcher.is_open
+                is_rejected = not self._dispatcher.is_open
                 size_bytes = TASK_BYTES + self._submit(recipient, task)
                 ahead = AHEAD_PER_WORKER * self.workers + AHEAD_BYTES // size_bytes
                 with self.changed:
@@ -178,7 +178,8 @@ class PoolTasks:
                         self.changed.wait()
                 if self.is_terminated:
                     return
-                if is_refused:  # this task has the reason, and the input can be endless
+                # Stop reading, because the input may be infinite. This task's result has the error.
+                if is_rejected:
                     break
             set_length(count)
         finally:

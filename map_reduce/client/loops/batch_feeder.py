@@ -67,10 +67,10 @@ class BatchFeeder:
             return size
         # Batches shrink near the end, so that all slots finish together. They keep a minimum size,
         # because each batch has a fixed cost.
-        left = items.length - items.count
-        least = pacer.size(max(BATCH_S_MIN, latest.round_trip_s) / 4)
-        half_share = left // (2 * latest.slots)
-        return min(size, max(half_share, least))
+        remaining = items.length - items.count
+        size_min = pacer.size(max(BATCH_S_MIN, latest.round_trip_s) / 4)
+        half_per_slot = remaining // (2 * latest.slots)
+        return min(size, max(half_per_slot, size_min))
 
     def _send(self, batch: list[Any], read_s: float) -> None:
         """Send a batch.

@@ -75,10 +75,10 @@ class BatchPacer:
         # Include the reading time. With a slow input, the first item would otherwise wait a long
         # time for its batch to fill.
         slower_s = max(self._work_s.value, self._read_s.value, 1e-9)
-        in_time = batch_s / slower_s
+        items_by_time = batch_s / slower_s
         larger_bytes = max(self._item_bytes.value, self._result_bytes.value, 1.0)
-        fitting = CHUNK_BYTES_TARGET / larger_bytes
-        return max(1, int(min(self._items_max, in_time, fitting, ITEMS_MAX)))
+        items_by_size = CHUNK_BYTES_TARGET / larger_bytes
+        return max(1, int(min(self._items_max, items_by_time, items_by_size, ITEMS_MAX)))
 
     def share(self, items: int, slots: int) -> int:
         """Return how many of a map's remaining items to send to each slot next.

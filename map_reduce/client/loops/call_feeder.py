@@ -27,8 +27,11 @@ if TYPE_CHECKING:
     from map_reduce.client.loops.loop_cache import LoopCache
     from map_reduce.execution.calls.cached_results import FoundAnswer, Question
 
-GROUP_ITEMS_MAX, GROUP_S_MAX = 1024, 0.02
-"""Items are looked up in groups. These limit a group, and so does ``READ_BYTES_MAX``."""
+GROUP_ITEMS_MAX = 1024
+"""Maximum number of items that are looked up together. ``READ_BYTES_MAX`` limits their size."""
+
+GROUP_S_MAX = 0.02
+"""Maximum time spent reading one group of items before it is looked up."""
 
 _ReadItem = tuple[int, Any, int, "Question | None"]
 """A tuple of an item's index, the item, the index of the first equal item, and its cache query."""
@@ -100,7 +103,8 @@ class CallFeeder:
                 call_ranges[-1].append(CallItem(number, item, self._digest_to_store(question)))
                 if self._equal_items is not None:
                     self._equal_items.note_call(first, number)
-        self._group, self._calls_saved = group[handled:], handled - sum(map(len, call_ranges))
+        self._group = group[handled:]
+        self._calls_saved = handled - sum(map(len, call_ranges))
         for index, calls in enumerate(call_ranges):
             if index:
                 self._run.end_call_range()
@@ -139,19 +143,20 @@ class CallFeeder:
         group: list[Any] = []
         deadline_s = time.monotonic() + GROUP_S_MAX
         meter = SizeMeter()
-        due = 1
+        next_sample = 1
         while len(group) < size and (read := items.read(1)):
             group += read
-            if len(group) == due < size:
+            if len(group) == next_sample < size:
                 meter.add(group[-1])
-                due += meter.stride
+                next_sample += meter.stride
             if time.monotonic() > deadline_s or meter.size_bytes > READ_BYTES_MAX:
                 break
-        asked: list[_ReadItem] = []
+        read_items: list[_ReadItem] = []
         for number, item in enumerate(restore(group), items.count - len(group)):
             first = number if equal_items is None else equal_items.find(item, number)
-            asked.append((number, item, first, None if cache is None else cache.ask(item, first)))
-        return asked
+            query = None if cache is None else cache.ask(item, first)
+            read_items.append((number, item, first, query))
+        return read_items
 
     def _digest_to_store(self, question: Question | None) -> bytes:
         if self._cache is None or question is None:

@@ -33,9 +33,11 @@ def watch_for_loss(name: str, inputs: Sequence[Any]) -> Callable[[int], None]:
 
     The callback takes the number of items that the loop had read when it finished.
     """
-    inputs = [one.iterable if _is_instance(one, "tqdm", "tqdm") else one for one in inputs]
+    inputs = [
+        source.iterable if _is_instance(source, "tqdm", "tqdm") else source for source in inputs
+    ]
     length = count_items(inputs) if all(map(has_exact_length, inputs)) else None
-    queries = [(one, one.description) for one in inputs if _is_cursor(one)]
+    queries = [(source, source.description) for source in inputs if _is_cursor(source)]
 
     def check(count: int) -> None:
         is_short = length is not None and count < max(length, count_items(inputs) or 0)

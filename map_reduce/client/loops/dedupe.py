@@ -54,7 +54,8 @@ class EqualItems:
         return group in self._waiting or group in self._outcomes
 
     def note_call(self, group: int, number: int) -> None:
-        self._calls[number], self._waiting[group] = group, []
+        self._calls[number] = group
+        self._waiting[group] = []
 
     def copy(self, group: int, number: int) -> list[ItemOutcomes]:
         """Return the outcome for a duplicate whose group has already been sent to a worker.

@@ -276,17 +276,17 @@ class LoopDriver:
 
     def _set_members(self, members: Sequence[Member]) -> None:
         # The id is random, so different loops start with different nodes of a large ring.
-        place = identifier_of(self._identity.job_id)
-        self._members = sorted(members, key=lambda member: distance(place, member.identifier))
+        position = identifier_of(self._identity.job_id)
+        self._members = sorted(members, key=lambda member: distance(position, member.identifier))
         self._open_links()
 
     def _open_links(self) -> None:
         session = self._session
-        kind = LocalLink if self._session.is_embedded else RemoteLink
+        link_class = LocalLink if self._session.is_embedded else RemoteLink
         for member in self._members[: self._links_max]:
             if member not in self._links and member not in self._lost:
                 number = next(self._link_numbers)
-                link = kind(session, self._identity.job_id, member, number, self._data, self)
+                link = link_class(session, self._identity.job_id, member, number, self._data, self)
                 link.open()
                 self._links[member] = link
                 self._scheduler.pending_nodes.add(member)

@@ -124,10 +124,16 @@ def describe_progress(
     tasks_total = ledger.tasks_done + len(ledger) + ledger.is_failing
     elapsed_s = time.monotonic() - metrics.timeline.began_s
     is_done = phase == "done"
+    if is_done:
+        fraction = 1.0
+    elif identity.length:
+        fraction = ledger.items_done / identity.length
+    else:
+        fraction = 0.0
     stage = StageProgress(
         identity.name,
         phase,
-        1.0 if is_done else ledger.items_done / identity.length if identity.length else 0.0,
+        fraction,
         tasks_done=ledger.tasks_done,
         tasks_total=tasks_total,
         records=ledger.items_done,

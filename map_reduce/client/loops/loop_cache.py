@@ -92,8 +92,8 @@ class LoopCache:
         if number == 0 and type(item) is dict:
             self._note_columns(item)
         # With dedupe, a call's seed is derived from the worker's digest of the item.
-        lacks_place = self._loop.dedupes and digest_builtin_item([item]) is None
-        values = self._loop.list_key_values(number, item, "its digest" if lacks_place else "")
+        has_unknown_seed = self._loop.dedupes and digest_builtin_item([item]) is None
+        values = self._loop.list_key_values(number, item, "its digest" if has_unknown_seed else "")
         return Question(AnswerKey(self.digest(values), digest_origin(Origin("", number))), values)
 
     def digest(self, values: Sequence[Any]) -> bytes:

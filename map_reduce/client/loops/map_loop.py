@@ -136,12 +136,12 @@ class MapLoop:
         skips = self._skips
         waiting = self._waiting
         has_default = self._default is not ...
-        wanted = 0  # the number of the next item in order
+        next_number = 0
         while items.has_more or self._items_done < items.count:
             self._advance()
-            while waiting and (wanted in waiting or not ordered):
-                outcomes = waiting.pop(wanted) if ordered else waiting.pop(next(iter(waiting)))
-                wanted = outcomes.end
+            while waiting and (next_number in waiting or not ordered):
+                outcomes = waiting.pop(next_number) if ordered else waiting.pop(next(iter(waiting)))
+                next_number = outcomes.end
                 self._note_taken(outcomes)
                 self._bar.make_room()
                 if skips is not None and (count := skips.count(outcomes, has_default)) is not None:
@@ -225,8 +225,8 @@ class MapLoop:
         has_memory = self._waiting_bytes < WAITING_BYTES_MAX and self._run.has_memory_for_items
         return has_memory and not self._run.latest.is_failing and self._feeder.can_feed()
 
-    def _keep(self, arrived: Iterable[Outcomes]) -> None:
-        for outcomes in arrived:
+    def _keep(self, received: Iterable[Outcomes]) -> None:
+        for outcomes in received:
             self._waiting[outcomes.first] = outcomes
             self._items_done += outcomes.end - outcomes.first
             self._waiting_bytes += outcomes.memory_bytes

@@ -243,12 +243,12 @@ class NodeLink:
 
     def _order(self, orders: list[LoopOrder]) -> None:
         message = OrderLoop(self._job_id, self._number, self._ordered, tuple(orders))
-        asked_s = time.monotonic()
+        sent_s = time.monotonic()
         capacity = self._ask(message, LoopCapacity)
-        taken_s = time.monotonic() - asked_s
+        taken_s = time.monotonic() - sent_s
         # The shortest time is closest to the latency. Longer ones include transfers and retries.
         self.round_trip_s = min(self.round_trip_s or taken_s, taken_s)
-        self.reached_s = asked_s
+        self.reached_s = sent_s
         self._ordered += 1
         self._listener.note_capacity(self, capacity)
 
@@ -263,15 +263,15 @@ class NodeLink:
         if reply.has_printed:
             self._listener.call_soon(partial(tell_of_kept_lines, self._session, self._job_id))
         events = [*reply.events]
-        for place, event in enumerate(events):
+        for index, event in enumerate(events):
             if isinstance(event, BatchEnded):
-                events[place] = BatchEnded(event.attempt, self._with_results(event.outcome))
+                events[index] = BatchEnded(event.attempt, self._with_results(event.outcome))
             elif isinstance(event, BatchProgressed):
                 part = OutputPart(event.part.records, self._fetch(event.part), None)
-                events[place] = replace(event, part=part)
+                events[index] = replace(event, part=part)
             elif isinstance(event, LaneAnswers):
-                answers = map(self._with_result, event.answers)
-                events[place] = replace(event, answers=tuple(answers))
+                results = map(self._with_result, event.answers)
+                events[index] = replace(event, answers=tuple(results))
             elif isinstance(event, LinesPrinted):
                 lines = msgpack_decoder(list[WrittenLine]).decode(self._fetch(event.part))
                 self._session.show_lines(self._job_id, lines)

@@ -287,7 +287,7 @@ class LoopRun:
         """If the data is large, let the nodes cache it and forward it to each other."""
         is_new_argument = self._batches_added and not is_code and shared.name not in self._data
         kept_bytes_min = NEW_ARGUMENT_BYTES_MIN if is_new_argument else LARGE_BYTES_MIN
-        if len(shared.data) >= (kept_bytes_min):
+        if len(shared.data) >= kept_bytes_min:
             shared.give = self._session.uploads.offer(shared.data, are_functions=is_code)
 
     def receive(self, timeout_s: float | None) -> list[ItemOutcomes]:

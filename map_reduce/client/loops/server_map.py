@@ -86,7 +86,8 @@ def map_items(
             context.pipelines(), step, iterables, length, options, ordered
         )
     label = StepLabel(1, f"step 1, {name} at {arguments.find_user_line()}")
-    retry, dedupes = (None, False) if policy is None else (policy.retry, policy.dedupe)
+    retry = None if policy is None else policy.retry
+    dedupes = False if policy is None else policy.dedupe
     loop = LoopFunction(function, label, retry, dedupes=dedupes)
     loop.has_version = policy is not None and policy.version is not None
     if options.seed is not None:
@@ -97,16 +98,16 @@ def map_items(
     # code that pickles and replays jobs.
     job = Job(loop, loop, None, name, options)
     input_class = ThreadedInput if read_in_thread else LoopInput
-    given = input_class(
+    loop_input = input_class(
         stable_items(*iterables, read=read_ahead if options.cache or dedupes else iter),
         length,
         start_singly=_must_start_singly(iterables, length),
         can_change=not all(map(keeps_its_items, iterables)),
     )
-    given.on_end = watch_for_loss(name, iterables)
+    loop_input.on_end = watch_for_loss(name, iterables)
     # The run starts when the first result is requested, and only if there is an item.
-    start = partial(_start, context.session, job, loop, policy, given, default)
-    return map_loop.MapLoop(context, job, given, start, default).results(ordered)
+    start = partial(_start, context.session, job, loop, policy, loop_input, default)
+    return map_loop.MapLoop(context, job, loop_input, start, default).results(ordered)
 
 
 def _describe_thread_refusal(name: str, function: Callable[..., Any], is_on_engine: bool) -> str:
@@ -218,14 +219,14 @@ def _take_repeated_arrays(
     others = list(iterables)
     arrays = {}
     array_type = getattr(sys.modules.get("numpy"), "ndarray", None)
-    for place, iterable in enumerate(iterables):
+    for position, iterable in enumerate(iterables):
         if type(iterable) is repeat:
             for value in islice(iterable, 1):
-                # Put the value back, because repeat(value, n) has counted it.
-                others[place] = chain([value], iterable)
+                # Put the value back, because reading it used up one repetition of repeat(value, n).
+                others[position] = chain([value], iterable)
                 is_plain = type(value) is array_type and not value.dtype.hasobject
                 if is_plain and value.nbytes >= REPEATED_BYTES_MIN:
                     # A placeholder remains for each repetition, so the input keeps its length.
-                    arrays[place] = value
-                    others[place] = ("<array>" for _ in others[place])
+                    arrays[position] = value
+                    others[position] = ("<array>" for _ in others[position])
     return others, arrays

@@ -9,9 +9,11 @@ from map_reduce.messages.work import Failure
 from map_reduce.scheduling.jobs.job_failures import too_many_bad
 from map_reduce.util.plurals import format_count
 
-ASSUMED_ITEMS_MIN, ASSUMED_TIMES = 4096, 4
-"""A fraction of a few items is meaningless. While the total is unknown, it is assumed to be at
-least this number, and at least this multiple of the items so far."""
+ASSUMED_ITEMS_MIN = 4096
+"""Minimum assumed length of an input of unknown length, as a fraction of few items says little."""
+
+ASSUMED_TIMES = 4
+"""Minimum assumed length of an input of unknown length, as a multiple of the items seen so far."""
 
 
 class SkipLimit:

@@ -63,7 +63,8 @@ class ThreadedInput(LoopInput):
         with self._lock:
             items = [self._arrived.popleft() for _ in range(min(size, len(self._arrived)))]
             if self._has_ended and not self._arrived:
-                self.has_more, self.error = False, self._read_error
+                self.has_more = False
+                self.error = self._read_error
         self.count += len(items)
         return items
 
@@ -81,19 +82,21 @@ class ThreadedInput(LoopInput):
                 has_more = False
                 self._read_error = error
             with self._lock:
-                self._is_requested, self._has_ended = False, not has_more
+                self._is_requested = False
+                self._has_ended = not has_more
                 self._announce()
 
     def _fetch(self, size: int) -> bool:
         """Read up to ``size`` items. Return False at the end of the input."""
         meter = SizeMeter()
         items = []
-        due = 1
+        next_sample = 1
         for item in islice(self._items, size):
-            items.append(item)  # the meter needs them alive
-            if len(items) == due:
+            # The size meter requires the items to stay alive.
+            items.append(item)
+            if len(items) == next_sample:
                 meter.add(item)
-                due += meter.stride
+                next_sample += meter.stride
             with self._lock:
                 self._arrived.append(item)
                 self._announce()

@@ -44,8 +44,14 @@ from map_reduce.util.plurals import format_count
 WHOLE_ITEMS_MAX = 100_000
 """Maximum known input length that is run as a single window, provided it fits in ``BYTES_MAX``."""
 
-FIRST_ITEMS, GROWTH, ITEMS_MAX = 1 << 12, 3, 1 << 22
-"""A window has ``GROWTH`` times the items before it, within these bounds."""
+FIRST_ITEMS = 1 << 12
+"""Target number of items in the first window, and the minimum target for later windows."""
+
+GROWTH = 3
+"""Target number of items in a window, as a multiple of the items in all earlier windows."""
+
+ITEMS_MAX = 1 << 22
+"""Upper bound on the target number of items in a window."""
 
 BYTES_MAX = 128 << 20
 
@@ -191,8 +197,8 @@ class WindowLoop:
         self, iterables: Sequence[Iterable[Any]], items_per_chunk: int
     ) -> Iterator[InlineItems]:
         sources = (
-            one if type(one) in (list, tuple, range) else self._until_error(one)
-            for one in iterables
+            iterable if type(iterable) in (list, tuple, range) else self._until_error(iterable)
+            for iterable in iterables
         )
         items = stable_items(*sources)
         data = ItemInput(items, keyed=False, length=self._length, is_stable=True)
