@@ -1,6 +1,6 @@
 """Run plain Python functions in parallel, on one machine or on a cluster.
 
-``server.map`` is the built-in ``map``, on all cores:
+``server.map`` works like the built-in ``map``, but uses all cores:
 
 >>> from map_reduce import ServerInterface
 >>> server = ServerInterface()                                    # doctest: +SKIP
@@ -9,7 +9,7 @@
 
 ``server.read`` starts a pipeline, which can filter, group, join and sort data that is larger than
 memory. ``server.startup`` runs a classic job with a map and a reduce function. If a worker or a
-machine dies, its work is repeated. With ``Options(cache=True)``, a second run does only new work.
+machine dies, its work is retried. With ``Options(cache=True)``, a second run does only new work.
 
 Start with ``help(ServerInterface)``. ``docs/README.md`` lists the pages of the manual.
 
@@ -75,7 +75,7 @@ __all__ = [
 ]
 
 _PUBLIC = [*__all__, "Pool"]
-"""``import *`` omits ``Pool``, because it would replace one that is from ``multiprocessing``."""
+"""All public names. ``import *`` omits ``Pool``, which would shadow ``multiprocessing.Pool``."""
 
 _HOMES = {
     "calls": ("Retry",),
@@ -89,16 +89,16 @@ _HOMES = {
     "client.pipeline.handle": ("PipelineHandle",),
     "workers.per_worker": ("per_worker",),
 }
-"""The modules of names that are not in :mod:`map_reduce.files`."""
+"""The public names that each module defines. All others come from :mod:`map_reduce.files`."""
 
 _MODULES = {"maps": "maps", "reducers": "reducers", "certs": "dht.transport.certificates"}
-"""Names that are modules. ``certs`` is a former name, which programs import."""
+"""Attributes that refer to submodules. ``certs`` is a former name that programs still import."""
 
 _legacy.install_finder()
 
 
 def __getattr__(name: str) -> Any:
-    # Import late, because worker processes import this package and need none of these names.
+    # Import lazily, because worker processes import this package and need none of these names.
     if name not in _PUBLIC and name not in _MODULES:
         raise AttributeError(f"module 'map_reduce' has no attribute {name!r}")
     import importlib

@@ -223,7 +223,7 @@ class NoNodeError(ClusterError):
     """The node's protocol version if it differs from ours, otherwise 0."""
 
     ssh_problems = ""
-    """The reason why opening an SSH tunnel to the nodes failed, or "" if none was attempted."""
+    """The reason why no SSH tunnel to the nodes could be opened, if that was attempted."""
 
 
 class Unreachable(ClusterError):

@@ -245,7 +245,7 @@ class CallDispatcher(BaseDispatcher):
             del batch
 
     def _take_batch(self) -> _SentCalls:
-        """Build a batch from the oldest call and those queued behind it. Hold the lock to call."""
+        """Build a batch from the oldest call and the calls behind it. The caller holds the lock."""
         key, queue = min(self._queues.items(), key=lambda pair: pair[1].ranges[0][0])
         if len(self._pacers) > PACERS_MAX:
             self._pacers.clear()

@@ -76,7 +76,7 @@ class CallFeeder:
         found: Sequence[FoundAnswer | None] = [None] * len(group)
         if self._cache is not None and group:
             found = self._cache.look_up([question for *_, question in group if question])
-        # Each cached item starts a new range of calls.
+        # Cached items separate the calls into ranges.
         call_ranges: list[list[CallItem]] = [[]]
         reused = []
         copies = []

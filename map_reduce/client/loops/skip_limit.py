@@ -10,10 +10,13 @@ from map_reduce.scheduling.jobs.job_failures import too_many_bad
 from map_reduce.util.plurals import format_count
 
 ASSUMED_ITEMS_MIN = 4096
-"""Minimum assumed length of an input of unknown length, as a fraction of few items says little."""
+"""Minimum item count assumed for a fractional skip limit while the input's length is unknown.
+
+A fraction of only a few items would be meaningless.
+"""
 
 ASSUMED_TIMES = 4
-"""Minimum assumed length of an input of unknown length, as a multiple of the items seen so far."""
+"""An input of unknown length is assumed to have at least this multiple of the items seen so far."""
 
 
 class SkipLimit:
