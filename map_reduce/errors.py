@@ -240,8 +240,7 @@ class Unreachable(ClusterError):
 
 
 class NotListening(Unreachable):
-    """The connection was refused because nothing listens at the address. No request was
-    executed."""
+    """The connection was refused, so the request was not executed. Nothing listens there."""
 
 
 class NotTrusted(Unreachable):

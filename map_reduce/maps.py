@@ -323,8 +323,7 @@ class Fields(_ConfiguredMap):
         return Fields(field, separator, value, number, mark)
 
     def find_values(self, records: Iterable[Any]) -> Iterator[Any]:
-        """Yield the unconverted value field of each record, skipping records that do not have
-        it."""
+        """Yield each record's unconverted value field, skipping records without that field."""
         assert self.value is not None
         for record in records:
             parts = record.split(self.separator) if isinstance(record, str) else record

@@ -369,8 +369,8 @@ def _split_arguments(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> li
 
 
 def _is_defined_by_script(value: Any) -> bool:
-    """Return whether the value is a top-level ``def`` or ``class`` of the script, even if
-    decorated."""
+    """Return whether the value is a possibly decorated top-level function or class of the
+    script."""
     if getattr(value, "__module__", None) not in MAIN_NAMES:
         return False
     return vars(sys.modules["__main__"]).get(getattr(value, "__qualname__", "")) is value

@@ -54,8 +54,7 @@ _REFUSED_OPTIONS = ("cache", "seed", "concurrency", "rate", "retry", "calls_max"
 
 
 def check_call_options(options: Options | None, method: str) -> Options:
-    """Validate an executor's options, and return those for its job. Raise ConfigError if
-    invalid."""
+    """Return the options for an executor's job. Raise ConfigError if one is unsupported."""
     options = without_time_limit(options)
     defaults = Options()
     for name in _REFUSED_OPTIONS:
@@ -250,8 +249,7 @@ class ClusterExecutor(concurrent.futures.Executor):
 
 
 def _can_run_user_code(iterable: Iterable[Any]) -> bool:
-    """Return whether iterating could run code that modifies the script's objects, as in a
-    generator."""
+    """Return whether iterating could modify the script's objects, as a generator can."""
     kind = type(iterable)
     is_array = isinstance(iterable, Sized) and kind.__module__.partition(".")[0] in _ARRAY_PACKAGES
     return not (keeps_its_items(iterable) or is_array or kind in (repeat, count))

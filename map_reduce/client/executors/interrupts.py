@@ -60,8 +60,7 @@ class _SignalCounter:
         return self._count
 
     def forget(self) -> None:
-        """Reset the counter's sockets in a forked child, so its signals do not count in the
-        parent."""
+        """Drop the sockets in a forked child, so that the parent does not count its signals."""
         self._lock = threading.RLock()
         self.unwatch()
         self._sockets = ()

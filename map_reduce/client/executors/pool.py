@@ -76,8 +76,7 @@ def check_standard_arguments(
 
 
 def _blocking(method: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a blocking pool method. It raises its calls' errors, so no warning is needed for
-    them."""
+    """Wrap a blocking pool method, which raises errors instead of warning about them."""
 
     @functools.wraps(method)
     def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:

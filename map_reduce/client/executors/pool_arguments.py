@@ -87,8 +87,10 @@ def _names_sigint(initializer: partial[object]) -> bool:
 
 
 def check_map_arguments(chunksize: int, buffersize: int | None) -> int | None:
-    """Validate ``map``'s arguments, and return the read-ahead limit in calls, or None for no
-    limit."""
+    """Validate ``map``'s arguments, and return the maximum number of calls to read ahead.
+
+    None means that there is no limit.
+    """
     # Only warn, because earlier releases accept such a value.
     if isinstance(chunksize, int) and chunksize < 1:
         warn("chunksize must be >= 1; you can omit it, since calls are batched automatically")

@@ -106,8 +106,7 @@ def map_in_windows(
 
 
 class WindowBar(ProgressBar):
-    """A progress bar that spans all windows of a loop, and prints one summary for all their
-    jobs."""
+    """A progress bar that spans all of a loop's windows, and prints a single summary."""
 
     def __init__(self, name: str, shown: bool | None, length: int | None) -> None:
         super().__init__(name, shown)
