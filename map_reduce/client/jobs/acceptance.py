@@ -1,7 +1,7 @@
 """Waits until the cluster has accepted a submitted job.
 
 A job is accepted when its record has been written. That becomes impossible if a majority of the
-record's first members is gone.
+record's initial members is gone.
 """
 
 from __future__ import annotations
@@ -28,23 +28,25 @@ POLL_S = 0.0005
 
 
 POLL_S_MAX = 0.25
-"""After this wait, the client asks the record's members."""
+"""Maximum polling interval. Once it is reached, the client also reads the job's record directly."""
 
 
 READ_S_MAX = 2.0
 
 
 def await_acceptance(session: Session, birth: Birth, owner: Member | None) -> bool:
-    """Wait until a job's record was written.
+    """Wait until a job's record has been written.
 
     Args:
-        owner: the node that has probably taken the job.
+        owner: the node that has probably accepted the job.
 
     Returns:
-        False if this is no longer possible, because a majority of the first members is gone.
+        True if the record was written, or False if it never can be, because a majority of its
+        initial members is gone.
 
     Raises:
-        ClusterError: neither is certain after 60 seconds, or after 10 minutes if nodes are slow.
+        ClusterError: the outcome is still unknown after 60 seconds, or after 10 minutes if nodes
+            are slow.
     """
     poller = JobPoller(session, birth.name, owner)
     with session.hearing(birth.name) as hearing:
@@ -85,8 +87,10 @@ def _poll_until_accepted(
 
 
 def find_lost_members(session: Session, birth: Birth) -> tuple[Replica, ...]:
-    """Return the first members that have lost their memory, or are silent and have left the
-    ring."""
+    """Return the initial members of the job's record that are permanently gone.
+
+    A member is gone if it has lost its state, or if it is unresponsive and has left the ring.
+    """
     replies = session.records.probe_replicas(birth.members)
     silent = [member for member in birth.members if member not in replies]
     in_ring = {member.address for member in session.members()} if silent else set()
@@ -101,7 +105,8 @@ def find_lost_members(session: Session, birth: Birth) -> tuple[Replica, ...]:
 def _has_master(poller: JobPoller, hold_s: float) -> bool:
     try:
         return poller.status(hold_s=hold_s, begun=False).epoch > 0
-    except ClusterError as error:  # those that should know it are not there now, or not yet told
+    except ClusterError as error:
+        # The nodes that should know the job are unreachable, or have not received it yet.
         log.info("not accepted yet: %s", error)
         return False
 

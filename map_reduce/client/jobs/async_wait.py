@@ -1,7 +1,7 @@
 """Lets a coroutine wait for a job without blocking its event loop.
 
-Each wait has a thread of its own. An event loop's executor has few threads, so long jobs would keep
-short jobs, and the program's other calls, waiting.
+Each wait runs in its own thread. An event loop's default executor has few threads, so long jobs
+would starve short jobs and the program's other calls.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _Result_co = TypeVar("_Result_co", covariant=True)
 
 
 class AwaitedJob(Protocol[_Result_co]):
-    """A subclass of ``JobControl`` that has results."""
+    """The interface of a ``JobControl`` subclass that provides results."""
 
     def _follow(self, stop: threading.Event) -> None: ...
 
@@ -29,10 +29,12 @@ class AwaitedJob(Protocol[_Result_co]):
 async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
     """Return ``job.result()``, or raise its error.
 
-    If the task is cancelled, the job goes on, and the thread ends soon after. A thread that has
-    begun to fetch the results finishes that, and leaves them in the handle.
+    If the awaiting task is cancelled, the job keeps running, and the helper thread exits shortly
+    afterwards. If the thread is already fetching the results, it finishes and stores them in the
+    handle.
     """
-    import asyncio  # late: slow to import, and few scripts await a job
+    # Imported lazily, because asyncio is slow to import and few scripts await a job.
+    import asyncio
     from concurrent.futures import Future
 
     loop = asyncio.get_running_loop()
@@ -47,12 +49,16 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
                 outcome.set_result(job.result())
         except BaseException as error:  # noqa: BLE001  the coroutine raises it
             outcome.set_exception(error)
-        with contextlib.suppress(RuntimeError):  # the loop is closed, so no task waits
+        # If the event loop is already closed, no task is waiting.
+        with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(finished.set)
 
-    # A daemon, so that a request to a silent node does not delay the end of the program.
-    with logged_warnings(raises=False) as warnings:  # the thread does not know the user's line
+    # Collect the thread's warnings and issue them below, because the thread's stack does not
+    # contain the user's line.
+    with logged_warnings(raises=False) as warnings:
         run = contextvars.copy_context().run
+    # Use a daemon thread, so that a request to an unresponsive node does not delay the program's
+    # exit.
     threading.Thread(target=run, args=(fetch,), name="map-reduce-await", daemon=True).start()
     try:
         await finished.wait()

@@ -1,6 +1,6 @@
 """The handle of a dataset that was attached by its id.
 
-To the nodes a dataset is a job without input or results. Its specification lists its blocks.
+Nodes treat a dataset as a job without input or results, whose specification lists the blocks.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from map_reduce.util import hints
 
 
 class AttachedDataset(JobHandle[Any, Any]):
-    """A dataset from :meth:`ServerInterface.attach`. Jobs and pipelines read it as its items.
+    """A dataset returned by :meth:`ServerInterface.attach`, usable as a job's or pipeline's input.
 
     It has no results to fetch, and only :meth:`release` deletes it.
 
     Args:
-        splits: None if they are not known.
+        splits: the dataset's splits, or None if they are unknown.
     """
 
     is_dataset = True
@@ -45,11 +45,12 @@ class AttachedDataset(JobHandle[Any, Any]):
         print(repr(self))
 
     def as_source(self) -> AnyInput:
-        """Internal. Return a job's input. Raises JobError if it is released or unreadable."""
+        """Internal. Return the dataset as an input. Raises JobError if released or unreadable."""
         if self._monitor.is_released:
             raise JobError(f"dataset {self.id} was released; store it again")
         if self._splits is None:
-            from map_reduce.server.discovery import find_origin  # late: an embedded node needs none
+            # Imported lazily, because an embedded node does not need discovery.
+            from map_reduce.server.discovery import find_origin
 
             upgrade = hints.upgrade_nodes(find_origin(self._session.entries))
             raise JobError(
@@ -73,12 +74,14 @@ class AttachedDataset(JobHandle[Any, Any]):
 def attach_dataset(
     session: Session, submitted: SubmittedJob, status: JobStatus, keeper: object = None
 ) -> AttachedDataset | None:
-    """Return the handle if the job is a dataset. Raises ClusterError."""
+    """Return a handle if the job is a dataset, and None otherwise. Raises ClusterError."""
     progress = status.progress
     if progress.stages or progress.map_tasks_total:
         return None
     splits = None
-    if status.spec is None:  # a node of an earlier version tells only that nothing was mapped
+    if status.spec is None:
+        # Nodes of earlier versions do not report the specification, so we only know that the job
+        # mapped nothing.
         is_dataset = progress.phase == "done"
     else:
         try:
@@ -86,7 +89,8 @@ def attach_dataset(
         except BlockMissingError:
             if progress.phase == "done":
                 raise
-            return None  # a job that waits for lost nodes, or has failed for lack of them
+            # This is a job that is waiting for lost nodes, or that failed because they were lost.
+            return None
         splits = spec.dataset
         pickled = spec.functions.inline
         is_earlier = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled

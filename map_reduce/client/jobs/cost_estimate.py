@@ -16,7 +16,7 @@ from map_reduce.scheduling.jobs.stats import spread
 
 
 def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) -> Explanation:
-    """Estimate a job over all of the input from the metrics of a job over a sample."""
+    """Extrapolate the metrics of a job that ran on a sample to the whole input."""
     splits = spread(sample.split_bytes)
     total = int(splits.total)
     return build_explanation(
@@ -34,7 +34,10 @@ def explain_estimated(figures: Figures, sample: SampleInput, *, combines: bool) 
 def explain_estimated_calls(
     figures: Figures, sample: SampleInput, job: Job, records: int, called: int
 ) -> Explanation:
-    """Estimate a job with managed calls. Of the sample's ``records``, only some were ``called``."""
+    """Extrapolate the metrics of a job with managed calls.
+
+    The sample has ``records`` records, and the map function ran for only ``called`` of them.
+    """
     policy = job.call_policy
     calls = round(records * sample.scale)
     assert policy is not None

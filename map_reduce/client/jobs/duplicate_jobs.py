@@ -1,13 +1,13 @@
-"""Makes a cached run wait for an equal job that is running on a cluster without its script.
+"""Makes a cached run wait for an identical job that its script left running on a cluster.
 
-Both jobs would otherwise make the remaining calls (``docs/decisions/0073-a-rerun-waits.md``).
+Otherwise both jobs would make the remaining calls (``docs/decisions/0073-a-rerun-waits.md``).
 
-- A cached job has a *work key*: a digest of its owner, its input and its cached code. Nodes list it
-  with the job.
-- A script *claims* each of its cached jobs (``session/claims.py``). The claim ends with the
-  process, and at Ctrl-C.
-- If an equal job is running without a claim, a new run blocks until that job has ended. Only then
-  does it look up the cache and submit its own job.
+- A cached job has a *work key*: a digest of its owner, its input and its cached code. Nodes include
+  the key in their job listings. Jobs with the same work key are *equal*.
+- A script *claims* each of its cached jobs (``session/claims.py``). The claim is dropped when the
+  process exits, and on Ctrl-C.
+- If an equal job is running without a claim, a new run blocks until that job has finished. Only
+  then does the run query the cache and submit its own job.
 - A waiting run has a claim with a *ticket*, the time at which the run started. Later runs wait for
   that run and then for its job, so only one run continues the work of a job that has failed.
 """
@@ -30,18 +30,23 @@ from map_reduce.session.cluster import Session
 POLL_S = 0.5
 
 GRACE_POLLS = 3
-"""Number of pauses before a run that has found an equal job decides whether to wait for it. A node
-needs up to a second to notice that a claim has ended, and a cancelled job needs time to stop."""
+"""Number of polling intervals before a run decides whether to wait for an equal job.
+
+A node needs up to a second to notice a dropped claim, and a cancelled job needs time to stop.
+"""
 
 CLAIMS_MAX = 32
-"""Each claim needs a connection. Further jobs are claimed only once the script waits for them."""
+"""Maximum number of jobs that are claimed at submission, since each claim needs a connection.
+
+Further jobs are claimed only when the script waits for them.
+"""
 
 NO_TICKET = 0
-"""The ticket in the claim of a job that has been submitted."""
+"""The ticket value in the claim of a job that has already been submitted."""
 
 
 def claim_job(session: Session, work_key: str, job_id: str) -> None:
-    """Claim a job that this script has submitted. This replaces the claim with its ticket."""
+    """Claim a job that this script has submitted, replacing any claim from the waiting run."""
     session.end_claim(job_id)
     claim = session.claims[job_id] = Claim(session.peers, work_key, job_id, NO_TICKET)
     if len(session.claims) <= CLAIMS_MAX:
@@ -49,9 +54,9 @@ def claim_job(session: Session, work_key: str, job_id: str) -> None:
 
 
 def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
-    """Block until it is this run's turn. Returns whether the cache can have grown meanwhile.
+    """Block until it is this run's turn, and return whether the cache may have grown meanwhile.
 
-    The caller must then call :func:`claim_job`, or end the run's claim if it submits no job.
+    The caller must then call :func:`claim_job`, or drop the run's claim if it submits no job.
 
     Raises:
         JobLostError: the cluster stopped responding during the wait.
@@ -62,7 +67,7 @@ def await_equal_jobs(session: Session, work_key: str, job_id: str) -> bool:
         try:
             predecessors = _find_predecessors(session, work_key, ticket, trusts_claims=is_last)
         except ClusterError:
-            # The submission reports an unreachable cluster.
+            # If the cluster is unreachable, the submission that follows will report it.
             predecessors = {}
         if not predecessors:
             return pauses > 0
@@ -95,12 +100,12 @@ def choose_predecessors(
     claims: Mapping[str, int],
     awaited: Iterable[str] = (),
 ) -> set[str]:
-    """Return the ids of the jobs and waiting runs that a run must wait for, unless they have ended.
+    """Return the ids of the unfinished jobs and waiting runs that a new run must wait for.
 
     Args:
-        lines: the jobs that the nodes list, as masters or as watchers.
+        lines: the entries in the nodes' job listings, from both masters and watchers.
         claims: the tickets of the claimed runs with this work key, by job id.
-        awaited: the predecessors at the previous check.
+        awaited: the predecessors that the previous check found.
     """
     unclaimed = {line.job_id for line in lines if line.work_key == work_key} - claims.keys()
     waiting_longer = {job_id for job_id, other in claims.items() if NO_TICKET < other < ticket}
@@ -116,9 +121,10 @@ def _find_predecessors(
     *,
     trusts_claims: bool = True,
 ) -> dict[str, bool]:
-    """Return the runs to wait for, and whether each has a job. Raises ClusterError.
+    """Return the ids of the runs to wait for, each mapped to whether it has submitted its job.
 
-    Without ``trusts_claims``, the result includes the equal jobs that other scripts claim.
+    If ``trusts_claims`` is false, the result includes equal jobs that other scripts have claimed.
+    Raises ClusterError.
     """
     session.check_usable()
     replies = map_at_once(session.ask_status, session.listed_members())
@@ -126,7 +132,7 @@ def _find_predecessors(
     if not nodes:
         raise Unreachable(f"no node answers: {'; '.join(map(str, replies))}")
     listed = _parse_claims((name for node in nodes for name in node.claims), work_key)
-    # The nodes can lag behind this session, which knows its own claims.
+    # The nodes' view can be stale, so use the session's own state for its claims.
     own = session.claims.copy()
     claims = _parse_claims((claim.name for claim in own.values() if claim.is_active), work_key)
     for job_id in listed.keys() - own.keys():
@@ -146,7 +152,7 @@ def _parse_claims(names: Iterable[str], work_key: str) -> dict[str, int]:
 
 
 def _announce(session: Session, predecessors: Mapping[str, bool], announced: set[str]) -> None:
-    """Print each notice about these predecessors once. ``announced`` has the printed notices."""
+    """Print which runs we are waiting for. ``announced`` tracks the notices already printed."""
     notices = {
         f"waiting for job {short_id(job_id)}, which an earlier run of the same work left "
         "running, to reuse its results. To cancel that job and continue here: "
@@ -162,7 +168,10 @@ def _announce(session: Session, predecessors: Mapping[str, bool], announced: set
 
 
 def _is_running(session: Session, job_id: str) -> bool:
-    """Ask the job's master, because a watcher also lists finished jobs. Raises ClusterError."""
+    """Return whether a job is running, according to its master. Raises ClusterError.
+
+    A listing is not enough, because watchers also list finished jobs.
+    """
     try:
         return JobPoller(session, job_id, None).status().progress.phase not in ENDED
     except JobLostError:

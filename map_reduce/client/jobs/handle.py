@@ -1,7 +1,7 @@
-"""The handle through which a user gets the results of a job: a value for each key.
+"""``JobHandle``, through which the user gets a job's results: one value per key.
 
-The handle decides when results are kept. It leaves following the job to ``job_control.py``, and
-the reading of results to ``result_reader.py``.
+The handle decides when fetched results are retained. ``job_control.py`` monitors the job, and
+``result_reader.py`` reads the results.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from map_reduce.pickling.broadcast import Broadcast
 if TYPE_CHECKING:
     import typing_extensions
 
-    # Type checkers know defaults, which make a bare ``JobHandle`` valid; Python 3.10 does not.
+    # Type variable defaults make a bare ``JobHandle`` a valid annotation. Type checkers support
+    # them, but Python 3.10 does not.
     K = typing_extensions.TypeVar("K", default=Any)
     V = typing_extensions.TypeVar("V", default=Any)
 else:
@@ -38,7 +39,7 @@ class JobHandle(JobControl, Generic[K, V]):
     same as :meth:`result`. ``JobHandle[str, int]`` is the type of a job whose keys are str and
     whose results are int.
 
-    Its attribute ``id`` names the job, for example for :meth:`ServerInterface.attach`.
+    The ``id`` attribute identifies the job, for example in :meth:`ServerInterface.attach`.
 
     For example::
 
@@ -48,7 +49,8 @@ class JobHandle(JobControl, Generic[K, V]):
 
     _results: dict[Any, Any] | Broadcast | None
 
-    if not TYPE_CHECKING:  # type checkers would take a handle for an iterable
+    # Hide __iter__ from type checkers, which would otherwise treat a handle as iterable.
+    if not TYPE_CHECKING:
 
         def __iter__(self) -> Iterator[Any]:
             raise TypeError("a job is not a dict of its results; job.result() returns that dict")
@@ -74,7 +76,7 @@ class JobHandle(JobControl, Generic[K, V]):
             JobCancelledError: the job was cancelled.
             JobError: the results are files, because of ``save_as``; use :meth:`save`.
             JobTimeoutError: the job did not finish within ``timeout_s`` seconds. It keeps running.
-            JobLostError: no node knows the job any more, or all nodes have been gone for 15
+            JobLostError: no node knows the job any more, or all nodes have been down for 15
                 seconds. The client waits up to 10 minutes for slow nodes, and up to 30 minutes if
                 its own network is down.
         """
@@ -130,7 +132,8 @@ class JobHandle(JobControl, Generic[K, V]):
         """
         from map_reduce.writers import arrow_table
 
-        arrow_table.require_pyarrow()  # fails now if it is missing, not after the job has ended
+        # If pyarrow is missing, fail now rather than after the job has finished.
+        arrow_table.require_pyarrow()
         results = self.result(timeout_s)
         return arrow_table.build_table([*results], [*results.values()], names)
 
@@ -207,7 +210,7 @@ class JobHandle(JobControl, Generic[K, V]):
                 extension of ``folder``, such as ".parquet", and is otherwise "jsonl".
             by: a function that returns the file name for a key, to use instead of ``part-00000…``.
                 For example, ``by=str`` writes one file per key.
-            header: whether each CSV file begins with the names of its columns, or a list of new
+            header: whether each CSV file starts with a row of column names, or a list of new
                 names. By default, there is a header if keys or values are dicts or dataclasses.
                 With a header, the default format is "csv".
             storage_options: options for the fsspec file system, as for :class:`Files`.
@@ -237,7 +240,8 @@ class JobHandle(JobControl, Generic[K, V]):
         destinations.open_place(folder, storage_options, options).check()
         status = self._await_unfetched(timeout_s)
         saved_as = "" if status is None else saved_format(status)
-        named = saved_as or format or (self._job.save_as if self._job else "")  # if no task ran
+        # If no task ran, the status has no format, so fall back to the job's save_as.
+        named = saved_as or format or (self._job.save_as if self._job else "")
         chosen = save_options.choose_format(folder, named, options, has_header=bool(header))
         formats.check_format(chosen)
         formats.check_header(header, chosen)
@@ -270,7 +274,8 @@ class JobHandle(JobControl, Generic[K, V]):
             return RingInput(parts_to_splits(self._reader.parts(status)), (), self.fetch_block)
 
     def _await_unfetched(self, timeout_s: float | None) -> JobStatus | None:
-        """Return the final status, or None if the results are already in this handle."""
+        """Wait for the job and return its final status, or None if the results are already
+        fetched."""
         with self._waiting(timeout_s) as start_s:
             if self._results is not None:
                 return None
@@ -281,7 +286,7 @@ class JobHandle(JobControl, Generic[K, V]):
         return super()._preview(status) if self._results is None else self._results.items()
 
     def _batches_by_part(self, status: JobStatus | None) -> Iterator[Iterator[ResultPairs]]:
-        """Return the results in the cluster or, without a status, those in this handle."""
+        """Return the result batches of each part, or the fetched results if ``status`` is None."""
         if status is None:
             return iter([iter([list((self._results or {}).items())])])
         return self._reader.batches_by_part(status)

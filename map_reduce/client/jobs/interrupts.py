@@ -1,11 +1,11 @@
-"""Handles the jobs that still run when their script is interrupted or ends.
+"""Handles the jobs that are still running when their script is interrupted or exits.
 
-At Ctrl-C and a notebook's stop button, all jobs of a node in this process are cancelled, so that
-the next job has its workers. Jobs on a cluster go on, as they do if their client dies, and the
-user is told the commands to reach them.
+On Ctrl-C or a notebook's stop button, all jobs of the embedded node are cancelled, which frees the
+workers for the next job. Jobs on a cluster keep running, as they do if their client dies, and the
+user is shown the commands for managing them.
 
-Only the main thread gets an interrupt, at any moment, and another one can come while the first
-is handled. So another thread handles it.
+Only the main thread receives interrupts, and a second one can occur while the first is being
+handled. The cancellation therefore runs in a separate thread.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ LISTED_JOBS_MAX = 5
 
 
 HANDLED_MARK = "_told_by_map_reduce"
-"""An attribute that marks handled interrupts, because they pass several of our functions."""
+"""Name of the attribute that marks an interrupt as handled, since several handlers can see it."""
 
 
 class NamedJob(Protocol):
-    """The part of a job that messages need; handles and lines of a list have it."""
+    """Anything with a job's id and name, such as a handle or an entry in a job listing."""
 
     @property
     def id(self) -> str: ...
@@ -45,7 +45,7 @@ class NamedJob(Protocol):
 
 
 class StartedJob(NamedJob, Protocol):
-    """A job that this program has started, as its handle shows it."""
+    """The interface of a handle for a job that this program has started."""
 
     _save_arguments: dict[str, Any] | None
 
@@ -59,13 +59,14 @@ class StartedJob(NamedJob, Protocol):
 def handle_interrupt(
     session: Session, interrupt: BaseException, running: Sequence[StartedJob], fallback: str = ""
 ) -> None:
-    """Handle an interrupt once, and tell the user on standard error.
+    """Handle an interrupt, at most once, and print a notice to standard error.
 
     Args:
-        running: jobs on a cluster; the user could believe that they have ended.
-        fallback: message if there is nothing to say about jobs.
+        running: jobs that keep running on a cluster, although the user might assume that they
+            have stopped.
+        fallback: the message to print if there are no jobs to report.
     """
-    # The user may start the same work again, and that run must wait for these jobs.
+    # Drop all claims. If the user starts the same work again, the new run must wait for these jobs.
     for claim in session.claims.copy().values():
         claim.drop()
     if getattr(interrupt, HANDLED_MARK, False):
@@ -80,21 +81,22 @@ def handle_interrupt(
 
 
 def run_uninterrupted(action: Callable[[], None]) -> None:
-    """Run the action in a thread and wait for it; a further interrupt ends only the waiting."""
+    """Run ``action`` in a thread and wait for it. Another interrupt aborts only the wait."""
     thread = threading.Thread(target=action, name="map-reduce-interrupted")
     thread.start()
     thread.join()
 
 
 def _cancel_all(session: Session, fallback: str) -> None:
-    """Cancel all jobs of the node in this process, so that the next job has all its workers."""
+    """Cancel all jobs of the embedded node, so that the next job can use all workers."""
     cancelled = []
     try:
         for job in list_cluster_jobs(session, patient=False):
             if job.phase not in ENDED:
                 JobPoller(session, job.id, None).send(CancelJob(job.id))
                 cancelled.append(job)
-    except ClusterError as error:  # the node was closed meanwhile, and its jobs ended
+    except ClusterError as error:
+        # The node was closed in the meantime, which stopped its jobs.
         fallback = f"interrupted; the node in this process stopped, and so did its jobs ({error})"
     if cancelled:
         verb = "is" if len(cancelled) == 1 else "are"
@@ -104,7 +106,7 @@ def _cancel_all(session: Session, fallback: str) -> None:
 
 
 def _format_still_running(session: Session, running: Sequence[StartedJob]) -> str:
-    """Say that these jobs go on, and give the commands for them."""
+    """Return a notice that these jobs are still running, with the commands for managing them."""
     job_id = short_id(running[0].id)
     flags = session.flags
     verb = "is" if len(running) == 1 else "are"
@@ -159,7 +161,7 @@ def _format_jobs(jobs: Sequence[NamedJob]) -> str:
 
 
 def find_unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
-    """Return the jobs that still run, as far as the cluster tells."""
+    """Return the jobs that are still running. Jobs whose state cannot be queried are omitted."""
     running = []
     for job in list(jobs):
         with contextlib.suppress(MapReduceError):
@@ -169,9 +171,10 @@ def find_unfinished(jobs: Iterable[StartedJob]) -> list[StartedJob]:
 
 
 def warn_of_unfinished(session: Session, jobs: Mapping[str, str]) -> None:
-    """Warn of each unfinished job among these ids and names, because its node is about to close."""
+    """Warn about each unfinished job before its node closes. ``jobs`` maps job ids to names."""
     for job_id, name in jobs.items():
-        with contextlib.suppress(MapReduceError):  # the job has expired, or the node has stopped
+        # The query fails if the job has expired or the node has stopped.
+        with contextlib.suppress(MapReduceError):
             if JobPoller(session, job_id, None).status().progress.phase not in ENDED:
                 print_notice(
                     f"job {short_id(job_id)} ({printable(name)}) has not finished and will stop "

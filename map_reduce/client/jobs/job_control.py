@@ -1,7 +1,7 @@
-"""The part of a job's handle that does not depend on the form of its results.
+"""``JobControl``, the base class of job and pipeline handles.
 
-It follows the job, and decides when the job is released. It leaves the job's state to
-``monitor.py``.
+It contains everything that is independent of the form of the results: it waits for the job, and
+decides when to release it. ``monitor.py`` tracks the job's status.
 """
 
 from __future__ import annotations
@@ -39,26 +39,31 @@ if TYPE_CHECKING:
     from map_reduce.client.history.records import Skipped
     from map_reduce.client.results.bad_records import BadRecords
 
-log = logging.getLogger("map_reduce.client.handle")  # the name that users set levels for
+# Users configure the logger by this name, so it differs from the module's name.
+log = logging.getLogger("map_reduce.client.handle")
 
 StateName = Literal["waiting", "map", "reduce", "done", "failed", "cancelled"]
 
 CANCEL_S_MAX = 1.0
-"""How long an interrupted client waits for the end of the job that it cancelled."""
+"""Maximum time that an interrupted client waits for its cancelled job to stop."""
 
 
 class EarlierJob(NamedTuple):
-    """What a job that ran a part of a pipeline has counted and skipped. It outlives the job."""
+    """The counters and bad records of a job that ran an earlier part of a pipeline.
+
+    They remain available after that job has been released.
+    """
 
     counters: dict[str, int]
     skipped: list[Skipped]
     skipped_total: int
-    bad_records: BadRecords | MapReduceError  # an error if they could not be fetched
+    # Holds the error instead if the bad records could not be fetched.
+    bad_records: BadRecords | MapReduceError
 
 
 @with_short_tracebacks
 class JobControl(StoredInput):
-    """Follows, cancels and releases a submitted job. Subclasses return its results."""
+    """Monitors, cancels and releases a submitted job. Subclasses provide access to its results."""
 
     _PREVIEW_COLUMNS: tuple[str, ...] = ("key", "result")
 
@@ -76,16 +81,17 @@ class JobControl(StoredInput):
         outlives: bool = True,
         job: Job | None = None,
     ) -> None:
-        """Users get handles from :class:`ServerInterface`.
+        """Create a handle. Users get handles from :class:`ServerInterface` instead.
 
         Args:
-            keeper: is kept alive as long as the handle, because it ends the node.
-            began_s: when this client began to submit the job; None if another client did.
-            combines: whether the job has a combiner; None if another client submitted it.
-            reads: the job's pinned inputs, which are unpinned when it has ended.
-            outlives: whether the job goes on in a cluster after an interrupt. False if the caller
-                cancels it.
-            job: its functions, if this program has them.
+            keeper: an object that the handle keeps alive, because its finalizer stops the node.
+            began_s: the time at which this client started to submit the job, or None if another
+                client submitted it.
+            combines: whether the job has a combiner, or None if another client submitted it.
+            reads: the job's pinned inputs, which are unpinned when the job finishes.
+            outlives: whether the job keeps running on a cluster after an interrupt. False if the
+                caller cancels it.
+            job: the job's functions and options, if this program has them.
         """
         super().__init__()
         self.id = submitted.job_id
@@ -100,22 +106,28 @@ class JobControl(StoredInput):
         self._inferred_types = submitted.inferred_types
         self._outlives = outlives
         self._job = job
-        self._wait_lock = threading.Lock()  # a second result() waits for the first
-        self._results: Any = None  # set by the subclass when it has fetched them
-        self._bad_records: BadRecords | MapReduceError | None = None  # once they were fetched
-        self._earlier_jobs: Sequence[EarlierJob] = ()  # those that the same action has run
-        # If the results are files: the arguments of ``save`` that would fetch them, where known.
+        # Makes a concurrent call of result() wait for the first one.
+        self._wait_lock = threading.Lock()
+        # The subclass stores the results here once it has fetched them.
+        self._results: Any = None
+        # None until the bad records have been fetched.
+        self._bad_records: BadRecords | MapReduceError | None = None
+        # The jobs that the same action ran before this one.
+        self._earlier_jobs: Sequence[EarlierJob] = ()
+        # If the results are files, this holds the known arguments of the ``save`` call that would
+        # fetch them.
         self._save_arguments: dict[str, Any] | None = {} if job and job.save_as else None
         self._has_shown_report = False
-        # A job that is only a part of a run has another function here.
+        # Replaces the default summary if the job is only one part of a larger run.
         self._summarize: Callable[[JobStatus, float], None] | None = None
-        self._told = {subject for subject, _ in warnings_so_far()}  # while it was submitted
+        # The subjects of warnings that were already issued, starting with any from the submission.
+        self._told = {subject for subject, _ in warnings_so_far()}
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} {self.id}>"
 
     def _ipython_display_(self) -> None:
-        """In a notebook: live progress, then a table of results or the failure."""
+        """Display live progress in a notebook, followed by a table of results or the error."""
         from map_reduce.client.reporting import notebook
 
         get_status = partial(self._monitor.status, tally=True)
@@ -124,11 +136,11 @@ class JobControl(StoredInput):
 
     @property
     def state(self) -> StateName:
-        """One of ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` and ``cancelled``.
+        """The job's state: ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``.
 
         Raises:
             JobLostError: no node knows the job any more.
-            ClusterError: no node that knows the job answers now.
+            ClusterError: none of the nodes that know the job is responding.
         """
         return cast(StateName, self.progress.phase)
 
@@ -147,15 +159,16 @@ class JobControl(StoredInput):
     def waiting_for(self) -> tuple[str, ...]:
         """The addresses of the nodes that the job is waiting for.
 
-        A job waits if most of the nodes that store its state do not answer, and continues when they
-        are back. Raises the same exceptions as :attr:`state`.
+        A job waits if a majority of the nodes that store its state are unresponsive, and resumes
+        when they are back. Raises the same exceptions as :attr:`state`.
         """
         return tuple(map(str, self._monitor.status().waiting_for))
 
     @property
     def progress(self) -> JobProgress:
         """How much of the job is done. Raises the same exceptions as :attr:`state`."""
-        if self._session.inline is not None:  # or a loop that polls the job would never end
+        # In inline mode, run some work now. Otherwise a loop that polls the job would never finish.
+        if self._session.inline is not None:
             self._session.inline.run_next(self.id)
         return JobProgress.of(self._monitor.status().progress)
 
@@ -163,8 +176,8 @@ class JobControl(StoredInput):
     def counters(self) -> dict[str, int]:
         """The totals of :func:`map_reduce.counter`, by name.
 
-        The totals are exact once the job has ended. Until then, they cover only the finished tasks,
-        and can decrease if a task runs again. Raises the same exceptions as :attr:`state`.
+        The totals are exact once the job has finished. Until then, they cover only the finished
+        tasks, and can decrease if a task runs again. Raises the same exceptions as :attr:`state`.
         """
         totals = Counter(dict(self._monitor.status(tally=True).tally.counters))
         for job in self._earlier_jobs:
@@ -198,7 +211,7 @@ class JobControl(StoredInput):
 
     @property
     def _calls_charged(self) -> int:
-        """The calls that count against a ``calls_max``, after the job's end."""
+        """The number of calls that count against ``calls_max``. Valid once the job has finished."""
         return self._monitor.status(tally=True).figures.calls_charged
 
     def bad_records(self, timeout_s: float | None = None) -> BadRecords:
@@ -279,7 +292,7 @@ class JobControl(StoredInput):
         """Return the lines that the job's tasks have printed, logged or warned, in time order.
 
         The nodes keep the first and the most recent lines of each job for a while, even after it
-        has ended.
+        has finished.
 
         For example::
 
@@ -287,7 +300,7 @@ class JobControl(StoredInput):
                 print(line)
 
         Raises:
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         from map_reduce.client.history import logs
 
@@ -305,7 +318,7 @@ class JobControl(StoredInput):
             job.replay(pdb=True)
 
         Args:
-            number: which failure to replay, counting from 1. The failure that ended the job, if
+            number: which failure to replay, counting from 1. The failure that aborted the job, if
                 any, comes first, followed by the skipped records and keys.
             pdb: if true, open Python's debugger at the line that raises.
 
@@ -338,14 +351,14 @@ class JobControl(StoredInput):
                 self._await_success(start_s, timeout_s)
 
     def cancel(self) -> None:
-        """Stop the job. This has no effect if the job has already ended.
+        """Cancel the job. This has no effect if the job has already finished.
 
         For example::
 
             job.cancel()
 
         Raises:
-            ClusterError: the cluster does not answer.
+            ClusterError: the cluster does not respond.
         """
         self._monitor.cancel()
 
@@ -353,7 +366,7 @@ class JobControl(StoredInput):
         """Delete the job's data and results from the cluster. A running job is cancelled.
 
         :meth:`result` does this after it has fetched the results. If another job of this client
-        reads the results, they are deleted when that job has ended.
+        reads the results, they are deleted when that job has finished.
 
         For example::
 
@@ -369,13 +382,13 @@ class JobControl(StoredInput):
         self._monitor.release()
 
     def _mark_fetched(self) -> None:
-        # An explicit lifetime, such as that of persisted items, does not depend on fetches.
+        # Fetching does not shorten an explicit time to live, such as the one for persisted items.
         if self._job is None or self._job.options.result_ttl_s is None:
             self._monitor.mark_fetched()
 
     @contextlib.contextmanager
     def _waiting(self, timeout_s: float | None) -> Iterator[float]:
-        """Let one thread at a time wait; yields the time at which it began to wait."""
+        """Hold the wait lock, handle Ctrl-C, and yield the time at which the wait started."""
         start_s = time.monotonic()
         lock_timeout_s = -1 if timeout_s is None else max(0.0, timeout_s)
         try:
@@ -390,13 +403,13 @@ class JobControl(StoredInput):
             raise
 
     def _follow(self, stop: threading.Event) -> None:
-        """Wait until the job has ended, in whatever way, or another thread has set ``stop``."""
+        """Wait until the job has finished, successfully or not, or another thread sets ``stop``."""
         while self.is_running and not stop.is_set():
             with contextlib.suppress(JobTimeoutError), self._waiting(STOP_S_MAX) as start_s:
                 self._monitor.wait(start_s, None, stop)
 
     def _on_interrupt(self, interrupt: KeyboardInterrupt) -> None:
-        """If the job ends with this process, cancel it and delete its data."""
+        """Handle Ctrl-C. On an embedded node, cancel the job and delete its data."""
         from map_reduce.client.jobs import interrupts
 
         running = [self] if self._outlives and self.is_running else []
@@ -409,7 +422,7 @@ class JobControl(StoredInput):
     def _await_success(
         self, start_s: float, timeout_s: float | None, *, warns: bool = True
     ) -> JobStatus:
-        """Return the final status, and raise the job's new warnings.
+        """Wait for the job to succeed, issue its new warnings, and return its final status.
 
         If the job has failed, delete its data and raise its error.
         """
@@ -438,7 +451,7 @@ class JobControl(StoredInput):
                 warn(text, subject=subject)
 
     def _share_warnings(self, told: set[str]) -> None:
-        """Warn only of subjects that the other jobs of a run have not put into ``told``."""
+        """Share the set of issued warnings with a run's other jobs, so that none is repeated."""
         told |= self._told
         self._told = told
 
@@ -446,7 +459,7 @@ class JobControl(StoredInput):
         self._summarize = lambda status, time_s: None
 
     def _take_over_left_out(self) -> Tally:
-        """Wait for the end, and return the tally. The caller warns of what was skipped."""
+        """Wait for the job and return its tally. The caller must warn about skipped records."""
         from map_reduce.client.reporting import job_warnings
 
         self._told.add(job_warnings.left_out_subject(self.id))
@@ -473,23 +486,25 @@ class JobControl(StoredInput):
         return left_out.BadRecords(self._session, tally, earlier)
 
     def _as_earlier_job(self) -> EarlierJob:
-        """Return what this job, which has succeeded, adds to the handle of a later one."""
+        """Return this successful job's counters and bad records, for the handle of a later job."""
         bad_records: BadRecords | MapReduceError
         try:
             bad_records = self.bad_records()
-        except MapReduceError as error:  # it must not cost the results; bad_records raises it
+        except MapReduceError as error:
+            # Do not lose the results over this error. bad_records() raises it later.
             bad_records = error
         return EarlierJob(self.counters, self.skipped, self.skipped_total, bad_records)
 
     def _keep_bad_records(self) -> None:
-        """Fetch the bad records of a job that has succeeded, before they are deleted with it."""
+        """Fetch a successful job's bad records before they are deleted along with the job."""
         if self._bad_records is not None or self._monitor.is_released:
             return
         status = self._monitor.status(tally=True)
         if status.failure is None and (status.tally.records_skipped or status.tally.keys_skipped):
             try:
                 self._bad_records = self._fetch_bad_records(status.tally)
-            except MapReduceError as error:  # it must not cost the results; bad_records raises it
+            except MapReduceError as error:
+                # Do not lose the results over this error. bad_records() raises it later.
                 self._bad_records = error
 
     def _finish(self) -> None:
@@ -502,12 +517,13 @@ class JobControl(StoredInput):
 
     def _finish_saving(self, status: JobStatus) -> None:
         """Show the report, and leave the results in the cluster."""
-        self._keep_bad_records()  # they can be read after the node of this process has ended
+        # Fetch the bad records now, so that they stay readable after the embedded node has stopped.
+        self._keep_bad_records()
         self._mark_fetched()
         self._show_report("saved row", sum(part.records for part in self._reader.parts(status)))
 
     def _show_report(self, noun: str = "input row", rows: int | None = None) -> None:
-        """Show the job's summary once, where the progress bar was, or else log its report."""
+        """Show the job's summary once in place of the progress bar, or log its report instead."""
         if self._has_shown_report:
             return
         self._has_shown_report = True

@@ -1,8 +1,8 @@
-"""Takes a user's data and functions to a running job, and returns its handle.
+"""Starts a job from the user's data and functions, and returns its handle.
 
-The way is always the same: the data is described (``client/inputs/describe.py``), and then split,
-sampled and submitted (``submission.py``). Inputs that are in the ring stay pinned while the job
-reads them.
+Every job goes through the same steps: its data is described (``client/inputs/describe.py``), and
+then split, sampled and submitted (``submission.py``). Inputs that are stored in the ring stay
+pinned while the job reads them.
 """
 
 from __future__ import annotations
@@ -44,14 +44,18 @@ if TYPE_CHECKING:
     from map_reduce.client import explain
 
 NEW_MASTER_S_MAX = 5.0
-"""How long a client that attaches waits for a new master to read the job's specification."""
+"""Maximum time that an attaching client waits for a new master to read the job's specification."""
 
 
 SAMPLED_CALLS = 8
-"""About how many records an estimate maps if the map function has limits or retries."""
+"""Approximate number of records that an estimate maps, if the map function has limits or retries.
+"""
 
 Submit = Callable[..., SubmittedJob]
-"""Takes the first arguments of ``submit``. For a job with managed calls, it plans the stages."""
+"""A function that submits a job, given the leading arguments of ``submit``.
+
+For a job with managed calls, it also plans the stages.
+"""
 
 
 def start_job(
@@ -91,7 +95,7 @@ def start_job(
 
 
 def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput]]:
-    """Return the job and its inputs, with what is recognised in their files."""
+    """Describe the inputs and detect their file formats. Return the adapted job and the inputs."""
     with searching_here(has_cluster=not session.is_embedded):
         sources = describe_inputs(data, skip_unreadable=job.options.skip is not None)
     for source in sources:
@@ -101,10 +105,10 @@ def _describe(session: Session, job: Job, data: Any) -> tuple[Job, list[AnyInput
 
 
 def find_submitted(session: Session, job_id: str) -> tuple[SubmittedJob, JobStatus]:
-    """Return a job that the cluster already has, with its status.
+    """Look up a job that was already submitted, and return it with its status.
 
     A new master knows neither the job's name nor its stages until it has read the specification,
-    so this waits a moment for that.
+    so this function waits briefly for that.
     """
     poller = JobPoller(session, job_id, None)
     status = poller.status()
@@ -114,10 +118,10 @@ def find_submitted(session: Session, job_id: str) -> tuple[SubmittedJob, JobStat
 
 
 def dataset_job(name: str, ttl_s: float, *, for_cache: bool = False) -> Job:
-    """Return the job without input that owns the blocks of a dataset.
+    """Return a job without input whose only purpose is to own a dataset's blocks.
 
     Args:
-        for_cache: cut the data as a job with a cache does, so that a later run recognises it.
+        for_cache: split the data as a cached job does, so that a later run recognises it.
     """
     options = Options(result_ttl_s=ttl_s, cache=for_cache)
     return Job(no_map, no_reduce, None, name or "dataset", options)
@@ -137,7 +141,7 @@ def store_dataset(session: Session, job: Job, data: Any, *, keeper: object) -> D
 def estimate_job(
     session: Session, job: Job, data: Any, share: float, submit: Submit, *, keeper: object
 ) -> explain.Explanation:
-    """Run the job on a share of ``data``, and scale its metrics up to all of the data."""
+    """Run the job on a fraction of ``data``, and extrapolate its metrics to the whole input."""
     from map_reduce.client.inputs.sampling import costs
     from map_reduce.client.jobs import cost_estimate
 

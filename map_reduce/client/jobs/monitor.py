@@ -1,8 +1,8 @@
-"""Follows the state of one submitted job until it ends.
+"""Monitors the status of a submitted job until the job finishes.
 
-The client asks the master first, and then other nodes that know the job. The master holds its
-answer until there is news of the job, if it was the last node to answer. All other nodes answer at
-once.
+The client queries the master first, and then other nodes that know the job. If the previous
+response came from the master, the request is a long poll: the master delays its response until the
+job's status changes. All other nodes respond immediately.
 """
 
 from __future__ import annotations
@@ -36,27 +36,33 @@ from map_reduce.session.cluster import Session
 log = logging.getLogger("map_reduce.client.monitor")
 
 POLL_S_MIN, POLL_S_MAX, POLL_SHARE = 0.001, 0.2, 0.05
-"""If no node tells the client when the job has ended, the pause between two questions is a share of
-the time waited so far, within bounds. So a short job ends without delay, and a long one is asked
-rarely. A progress bar is redrawn every ``POLL_S_MAX``."""
+"""Bounds of the polling interval, and its size as a fraction of the time waited so far.
+
+The interval applies if no node notifies the client when the job finishes. It lets short jobs
+return promptly, while long jobs are polled rarely. A progress bar is redrawn every ``POLL_S_MAX``.
+"""
 
 STOP_S_MAX = 0.5
-"""How soon a wait that another thread can stop notices this, if the nodes answer."""
+"""Maximum time until a waiting thread notices a stop request, provided that the nodes respond."""
 
 EVICTION_S_MAX = 5.0
-"""How soon a wait notices that the cache has dropped answers. The run can be killed at any time."""
+"""Maximum time until a waiting client notices that the cache has evicted call results.
+
+The check cannot be deferred until the job finishes, because the run can be killed at any time.
+"""
 
 
 class JobMonitor:
-    """Asks for the status of a job, waits for its end, and remembers its final status.
+    """Polls a job's status, waits for the job to finish, and caches its final status.
 
     Args:
-        began_s: when this client began to submit the job; None if another client did.
-        inputs: the pinned inputs of the job. They are unpinned when it ends or is released.
+        began_s: the time at which this client started to submit the job, or None if another
+            client submitted it.
+        inputs: the job's pinned inputs. They are unpinned when the job finishes or is released.
 
     Attributes:
-        timer: measures the job's time as this client sees it.
-        is_released: whether the cluster was asked to delete the job.
+        timer: measures the job's duration as seen by this client.
+        is_released: whether this client has requested the job's deletion.
     """
 
     def __init__(
@@ -87,12 +93,12 @@ class JobMonitor:
 
     @property
     def final_status(self) -> JobStatus | None:
-        """The status at the job's end, if that was seen. It does not ask."""
+        """The job's final status, or None if it has not been received yet. Sends no request."""
         return self._final_status
 
     @property
     def is_running(self) -> bool:
-        """Whether the job was still running at the last request."""
+        """Whether the job was still running when its status was last fetched."""
         return self._final_status is None and not self.is_released
 
     def status(
@@ -103,10 +109,10 @@ class JobMonitor:
         hold_s: float = 0.0,
         position: StreamPosition | None = None,
     ) -> JobStatus:
-        """Return the job's status. If the job still runs, the answer can take up to ``hold_s``.
+        """Return the job's status. While the job is running, this can block for up to ``hold_s``.
 
-        The final status, with the first parts of the results, is fetched only once. With a
-        ``position``, the status has the parts that are ready after it.
+        The final status, which includes the first parts of the results, is fetched only once. If
+        ``position`` is given, the status lists the parts that are ready after that position.
         """
         if self._final_status is not None and not first_part and position is None:
             return self._final_status
@@ -129,13 +135,13 @@ class JobMonitor:
         return status
 
     def cancel(self) -> None:
-        """Cancel the job, unless it is known to have ended. Raises ClusterError."""
+        """Cancel the job, unless it is known to have finished. Raises ClusterError."""
         if self._final_status is None:
             self._session.check_usable()
             self._poller.send(CancelJob(self._job_id))
 
     def release(self) -> None:
-        """Ask the cluster to delete the job. If that fails, the job expires later by itself."""
+        """Request the job's deletion. If the request fails, the job expires later."""
         self._unpin_inputs()
         if not self.is_released:
             self.is_released = True
@@ -164,8 +170,10 @@ class JobMonitor:
     def wait(
         self, start_s: float, timeout_s: float | None, stop: threading.Event | None = None
     ) -> JobStatus:
-        """Return the status at the end of the job, and show its progress meanwhile. Raises as
-        :meth:`wait_for_news`."""
+        """Wait for the job to finish while showing its progress, and return its final status.
+
+        Raises the same exceptions as :meth:`wait_for_news`.
+        """
         with self.new_bar() as bar:
             return self.wait_for_news(start_s, timeout_s, bar, stop=stop)
 
@@ -181,12 +189,12 @@ class JobMonitor:
         stop: threading.Event | None = None,
         position: StreamPosition | None = None,
     ) -> JobStatus:
-        """Return the status when the job has ended, or its stream is beyond ``position``.
+        """Wait until the job finishes or has output beyond ``position``, and return its status.
 
         Raises:
-            JobTimeoutError: the job still runs ``timeout_s`` seconds after ``start_s``, or when
+            JobTimeoutError: the job is still running ``timeout_s`` seconds after ``start_s``, or
                 another thread has set ``stop``.
-            JobLostError: no node has answered for too long, or the session was closed.
+            JobLostError: no node has responded for too long, or the session was closed.
         """
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         outage: Outage | None = None
@@ -249,7 +257,8 @@ class JobMonitor:
         if (evictions := self._evictions) is None or self._session.is_closed:
             return
         if has_ended:
-            self._evictions = None  # later ones belong to other runs
+            # Stop watching, because any later evictions are caused by other runs.
+            self._evictions = None
             evictions.check()
         else:
             evictions.poll()
@@ -284,7 +293,8 @@ class JobMonitor:
 
     def _unpin_inputs(self, *, were_read: bool = False) -> None:
         while self._inputs:
-            with contextlib.suppress(IndexError):  # another thread does the same
+            # Another thread can empty the list concurrently.
+            with contextlib.suppress(IndexError):
                 data = self._inputs.pop()
                 data.let_go()
                 if were_read:

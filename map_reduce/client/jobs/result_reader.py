@@ -1,4 +1,4 @@
-"""Reads the results of a finished job, in the forms that its handle offers."""
+"""Reads a finished job's results, in each of the forms that ``JobHandle`` offers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from map_reduce.session.cluster import Session
 from map_reduce.shipping.items import unpickle_next
 
 PREVIEW_BYTES_MAX = 32 << 20
-"""The most that is fetched to display a few results."""
+"""Maximum number of bytes to fetch for a preview of the results."""
 
 
 class ResultReader:
@@ -37,7 +37,7 @@ class ResultReader:
         self._monitor = monitor
 
     def parts(self, status: JobStatus) -> Iterator[OutputPart]:
-        """Yield all parts. The status lists only the first ones; the others are requested."""
+        """Yield all output parts. The status lists only the first few, so request the rest."""
         parts = status.parts
         count = 0
         while True:
@@ -48,7 +48,7 @@ class ResultReader:
             parts = despite_outage(self._session, partial(self._monitor.status, count)).parts
 
     def fetch_parts(self, status: JobStatus) -> Iterator[OutputPart]:
-        """Yield all parts to a caller that reads them, as by :func:`fetch_ahead`."""
+        """Yield all output parts, prefetching their contents with :func:`fetch_ahead`."""
         return fetch_ahead(self.parts(status), self._session)
 
     def batches_by_part(self, status: JobStatus) -> Iterator[Iterator[ResultPairs]]:
@@ -57,7 +57,7 @@ class ResultReader:
             yield read_part_pairs(part, self._session, self._job_id)
 
     def preview(self, status: JobStatus) -> Iterable[tuple[Any, Any]]:
-        """Return the first results, or none if much would have to be fetched for them."""
+        """Return the first few results, or nothing if that would require a large download."""
         part = next((part for part in status.parts if part.records), None)
         if part is None or saved_format(status):
             return ()
@@ -66,7 +66,7 @@ class ResultReader:
         return next(read_part_pairs(part, self._session, self._job_id), [])
 
     def read_dict(self, status: JobStatus) -> dict[Any, Any]:
-        """Return all results. Raises UserCodeError if they do not unpickle in this process."""
+        """Return all results as a dict. Raises UserCodeError if they cannot be unpickled here."""
         with contextlib.closing(open_parts(self.fetch_parts(status), self._session)) as files:
             return read_result_dict(files, self._job_id, unpickle_next)
 
@@ -88,7 +88,7 @@ class ResultReader:
             )
 
     def check_files_match(self, status: JobStatus, format: str, *, by_key: bool) -> None:
-        """Raise ConfigError if the files that the tasks have written are not those asked for."""
+        """Raise ConfigError if the files that the tasks wrote do not match the requested output."""
         saved_as = saved_format(status)
         if by_key:
             raise ConfigError(

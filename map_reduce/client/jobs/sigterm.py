@@ -1,8 +1,8 @@
-"""Keeps the answers of calls if SIGTERM ends a script that runs its own node.
+"""Saves call results if SIGTERM terminates a script that has an embedded node.
 
-By default the signal ends a process at once, and its workers with it. The handler first stores the
-answers that have arrived, and then lets the signal take its usual course. A script that has its own
-handler keeps that: its node stores the answers when it closes.
+By default, the signal kills the process and its workers immediately. Our handler first stores the
+call results that have been received, and then re-raises the signal with its default action. If the
+script has its own handler, we do not replace it, and the node stores the results when it closes.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from weakref import WeakSet
 from map_reduce.session.cluster import Session
 
 STORE_S_MAX = 5.0
-"""The handler waits no longer, since it may have interrupted the holder of a lock."""
+"""Maximum time that the signal handler waits for call results to be stored.
+
+Without a timeout it could deadlock, because it may have interrupted code that holds a lock.
+"""
 
 _sessions: WeakSet[Session] = WeakSet()
 
 
 def keep_answers_at_sigterm(session: Session) -> None:
-    """Handle SIGTERM until the session closes. Only the main thread can set a handler."""
+    """Install the SIGTERM handler until the session closes. Works only in the main thread."""
     if session not in _sessions:
         _sessions.add(session)
         session.close_first(partial(_forget, session))

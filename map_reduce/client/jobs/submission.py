@@ -1,23 +1,23 @@
 """Submits a job to the cluster.
 
-:func:`submit` takes described inputs (``client/inputs/describe.py``). It splits them, samples their
-keys if the job sorts, and submits the specification::
+:func:`submit` takes input descriptions (``client/inputs/describe.py``). It splits the inputs,
+samples their keys if the job sorts, and submits the specification::
 
     functions ──pickle──▶ inline or block ┐
-    items ──chunks──▶ inline or blocks    ├─▶ JobSpec ──block──▶ a node, which begins
+    items ──chunks──▶ inline or blocks    ├─▶ JobSpec ──block──▶ a node, which starts the job
     files ──plan──▶ byte ranges or blocks ┘
 
-The job's id is the hash of a *birth certificate*: a digest of the functions, a nonce, and the first
-members of the job's record. The specification is stored at the place of the id on the ring, and
-that submits the job: each node that holds it makes sure that the job has a master. The first of
-them is told not to wait, neither for that nor for the other copies. The submission ends when a
-majority has the specification and the job's record was written. If the members that the certificate
-names are gone, this is impossible; then the client submits the job again under a new id, and stores
-its data again.
+The job's id is the hash of a *birth certificate*: a digest of the functions, a nonce, and the
+initial members of the job's record. Storing the specification at the id's position on the ring
+submits the job, because each node that holds the specification ensures that the job has a master.
+The first of these nodes is told to start immediately, without waiting for that check or for the
+other replicas. The submission is complete when a majority has the specification and the job's
+record has been written. That is impossible if the members named in the certificate are gone. The
+client then resubmits the job under a new id, and stores its data again.
 
-Small data is inside the specification. If all nodes see the same files, they read them in place;
-otherwise the files' text is stored in the ring. If the submission fails, the stored data is
-deleted.
+Small data is embedded in the specification. If all nodes see the same files, they read them in
+place; otherwise the files' contents are stored in the ring. If the submission fails, the stored
+data is deleted.
 """
 
 from __future__ import annotations
@@ -110,16 +110,18 @@ NONCE_BYTES = 16
 
 
 SUBMISSIONS_MAX = 5
-"""How often a job is submitted, each time with other members of its record."""
+"""Maximum number of submission attempts. Each attempt chooses new members for the job's record."""
 
 PutBlock = Callable[[bytes], BlockRef]
 
 
 class SubmittedJob(NamedTuple):
-    """A submitted job, and the node that has taken it, if any; that node is asked first.
+    """The outcome of submitting a job.
 
-    ``inferred_types`` are those of its inputs, as ``explain`` shows them. ``evictions`` watches the
-    cache, if the job stores work there.
+    Attributes:
+        master: the node that accepted the job, if known. The client queries this node first.
+        inferred_types: the inferred column types of the inputs, as ``explain`` shows them.
+        evictions: watches for cache evictions, if the job writes to the cache.
     """
 
     job_id: str
@@ -130,18 +132,20 @@ class SubmittedJob(NamedTuple):
 
 
 class PipelineStages(NamedTuple):
-    """The stages of a pipeline, and whether its steps need the numbers of lines.
+    """The stages of a pipeline, with the settings that :func:`submit` needs for them.
 
     Attributes:
-        work: what the stages were made from.
-        plan_cache: if it has a cache, returns the plan for that. It gets the splits, the job's id,
-            a function that stores a block of the job's input, and one for a block that stays after
-            the job's end.
+        numbered: whether the steps need line numbers.
+        work: the job or plan from which the stages were built.
+        plan_cache: returns the cache plan, if the cache is enabled. It receives the splits, the
+            job's id, a function that stores an input block, and a function that stores a block
+            that outlives the job.
         is_hidden, source_names, streams, has_loop, begins_small, had_gpus: as in
             :class:`StagePlan`.
-        is_awaited: whether the script does nothing else until the end, so that its files stay.
-        identify_code: if it has a cache, returns a digest of its cached code, or "" if it must not
-            wait for an equal job. It is called before ``plan_cache``.
+        is_awaited: whether the script blocks until the job finishes, so that its files stay in
+            place.
+        identify_code: if the cache is enabled, returns a digest of the cached code, or "" if the
+            run must not wait for an equal job. It is called before ``plan_cache``.
     """
 
     stages: tuple[Stage, ...]
@@ -169,16 +173,17 @@ def submit(
     """Submit a job.
 
     Args:
-        sources: the job's inputs, mapped one after another.
-        slots: worker processes in the cluster; the size of splits depends on their number.
-        loads: about how many bytes each node owns, if known; used to place the input's blocks.
-        stages: if the job is a pipeline, its stages, which say how the sources are read.
+        sources: the job's inputs, which are mapped in order.
+        slots: the number of worker slots in the cluster, which determines the split size.
+        loads: the approximate number of bytes that each node stores, if known. Used to choose
+            the nodes for the input blocks.
+        stages: for a pipeline, its stages, which specify how the sources are read.
 
     Raises:
         UserCodeError, InputError: the functions or the data cannot be used; nothing has run.
-        ConfigError: no node has a package that the job needs; or the packages of the nodes differ,
-            and the job's options forbid that.
-        ClusterError: the cluster does not answer, or did not take the job.
+        ConfigError: no node has a package that the job needs, or the nodes' packages differ and
+            the job's options forbid that.
+        ClusterError: the cluster does not respond, or did not accept the job.
         JobLostError: the cluster stopped responding while this run waited for an equal job.
     """
     session.check_usable()
@@ -193,7 +198,8 @@ def submit(
 
         lookup = cached_jobs.open_lookup(session, job)
     if any(has_many_splits(source, session.cluster.items_per_chunk) for source in sources):
-        session.expect_work()  # workers start while the functions are pickled
+        # Start the workers now, so that their startup overlaps with pickling the functions.
+        session.expect_work()
     chained = any(isinstance(source, RingInput) for source in sources)
     sent, converters = job, collect_converters(sources)
     if job.options.seed is not None and not stages:
@@ -244,7 +250,8 @@ def submit(
                 had_gpus=stages.had_gpus,
             )
             if session.is_embedded and any(s.calls and s.calls.cache_key for s in stages.stages):
-                from map_reduce.client.jobs import sigterm  # late: few jobs make calls
+                # Imported lazily, because few jobs make calls.
+                from map_reduce.client.jobs import sigterm
 
                 sigterm.keep_answers_at_sigterm(session)
             if stages.identify_code is not None:
@@ -261,13 +268,14 @@ def submit(
             if submission.await_equal_jobs(feed.fingerprint.digest.hex(), split_input):
                 use = lookup.look_up([feed])
             lookup.note_run(use, submission.job_id)
-            # The ranges of a sort would need a sample, for which records are mapped again.
+            # Sort in one partition, because sampling the key ranges would map some records again.
             partitions = 1 if job.sort or _reduces_alone(job) else use.count_partitions(slots)
             return submission.submit(functions, split_input, partitions, cache=use.plan())
 
         partitions = _count_partitions(job, split_input, slots)
         bounds = b""
-        # For a sample, this process would call the converters, or map some records twice.
+        # Sort in one partition if sampling would call the converters in this process, or would map
+        # some records twice in inline mode.
         if job.sort and (converters or session.inline is not None):
             partitions = 1
         if job.sort and partitions > 1:
@@ -290,9 +298,11 @@ def submit_dataset(
     slots: int,
     loads: Mapping[Member, float] | None = None,
 ) -> tuple[SubmittedJob, RingInput]:
-    """Store an input for other jobs. It is kept as long as the job without input that owns it.
+    """Store an input as a dataset that other jobs can read.
 
-    If that job has a cache, the input is split as for one. Raises as :func:`submit`.
+    The dataset is owned by ``job``, which has no input, and lives as long as that job. If the job
+    has the cache enabled, the input is split as for a cached job. Raises the same exceptions as
+    :func:`submit`.
     """
     session.check_usable()
     submission = session.with_retries(lambda: _Submission(session, job, loads or {}))
@@ -315,18 +325,19 @@ def _count_partitions(job: Job, split_input: SplitInput, slots: int) -> int:
     splits = len(split_input.splits)
     if _reduces_alone(job):
         return 1
-    if job.sort and splits == 1:  # key ranges would need a sample
+    # More than one partition would require a sample of the keys.
+    if job.sort and splits == 1:
         return 1
     return partitions_for(splits, slots, split_input.input_bytes)
 
 
 class _Submission:
-    """Stores the data of one job under its id, and then its specification.
+    """Stores a job's data under the job's id, and then stores its specification.
 
     Attributes:
-        job_id: changes if the job has to be submitted again.
-        pickled: the job's functions.
-        pending: the blocks of its input that are not stored yet.
+        job_id: the job's id, which changes if the job has to be resubmitted.
+        pickled: the job's pickled functions.
+        pending: the input blocks that have not been stored yet.
         dataset_splits: the splits of the dataset that the job owns, if any.
     """
 
@@ -363,12 +374,16 @@ class _Submission:
         self._placement = BlockPlacement(loads, loads)
         self.pending = PendingBlocks(session)
         self._has_stored = False
-        self._owner: Member | None = None  # the node that has taken the job
+        # The node that has accepted the job.
+        self._owner: Member | None = None
         self.dataset_splits: tuple[Split, ...] | None = None
 
     def _create_certificate(self, nodes: Sequence[Member]) -> Birth:
-        """Choose the first members of the job's record from all nodes, because the answer of a
-        lookup may not contain all of them."""
+        """Create a birth certificate, which names the initial members of the job's record.
+
+        The members are chosen from the list of all nodes, because a lookup might not return all of
+        them.
+        """
         nonce = os.urandom(NONCE_BYTES)
         position = identifier_of(nonce.hex())
         nearest = sorted(nodes, key=lambda node: distance(position, node.identifier))
@@ -377,7 +392,8 @@ class _Submission:
         return Birth(self._session.blocks.digest_of(self.pickled), nonce, members, starter)
 
     def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
-        """Note the job's packages, compare them with the nodes', and return the nodes to avoid."""
+        """Record the job's packages, compare them with each node's, and return the nodes to
+        avoid."""
         self._imports, self._modules = describe_imports(
             self._session, self.pickled, self._used, work
         )
@@ -394,7 +410,7 @@ class _Submission:
         return self._avoided
 
     def check_readers(self, split_input: SplitInput) -> frozenset[Member]:
-        """Do the same for the packages that the input needs."""
+        """Check for the packages needed to read the input, and return the nodes to avoid."""
         if not self._session.is_embedded:
             from map_reduce.client.checks.required_modules import list_for_input
 
@@ -408,12 +424,12 @@ class _Submission:
             self._avoid(package_check.require_modules(self._session, needs))
 
     def _avoid(self, nodes: frozenset[Member]) -> None:
-        """Avoid these nodes too, unless none would be left."""
+        """Add ``nodes`` to the avoided nodes, unless that would exclude the whole cluster."""
         if not (self._avoided | nodes).issuperset(self._session.last_members):
             self._avoided |= nodes
 
     def store_large_splits(self, sample: tuple[Split, ...]) -> tuple[Split, ...]:
-        """Return the splits of a sample, small enough for one message: large ones become blocks."""
+        """Store a sample's large splits as blocks, so that the returned splits fit in a message."""
         bytes_max = SPEC_INLINE_BYTES_MAX // max(1, len(sample))
         return tuple(
             split.in_block(self.put_input(split.data))
@@ -423,7 +439,7 @@ class _Submission:
         )
 
     def await_equal_jobs(self, code: str, split_input: SplitInput) -> bool:
-        """Wait for equal jobs that have lost their scripts. Returns whether it has waited.
+        """Wait for equal jobs whose scripts are gone, and return whether any wait was needed.
 
         Args:
             code: a digest of the job's cached code, or "" if the job must not wait.
@@ -432,7 +448,8 @@ class _Submission:
         is_known = digests and len(digests) == len(split_input.splits)
         if self._session.is_embedded or not (code and is_known):
             return False
-        from map_reduce.client.jobs import duplicate_jobs  # late: few jobs need it
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.jobs import duplicate_jobs
 
         self._work_key = derive_key(self._user, code, repr(self._job.options.seed), *digests)
         return duplicate_jobs.await_equal_jobs(self._session, self._work_key, self.job_id)
@@ -477,7 +494,8 @@ class _Submission:
         )
         evictions = None
         if cache is not None:
-            from map_reduce.client.cache.evictions import EvictionWatch  # late: few jobs need it
+            # Imported lazily, because few jobs need it.
+            from map_reduce.client.cache.evictions import EvictionWatch
 
             evictions = EvictionWatch(self._session.cache)
             evictions.check()
@@ -510,7 +528,7 @@ class _Submission:
         )
 
     def _with_new_id(self, spec: JobSpec) -> JobSpec:
-        """Return the same job under a new certificate, with everything that was stored for it."""
+        """Return the specification under a new job id, copying the data stored under the old id."""
         old_id = self.job_id
         try:
             self._session.records.forget_replicas()
@@ -540,7 +558,7 @@ class _Submission:
     def _copy_blocks(
         self, splits: tuple[Split, ...], old_id: str, put: Callable[[bytes], BlockRef]
     ) -> tuple[Split, ...]:
-        """Return the splits, with the blocks of job ``old_id`` stored again for this job."""
+        """Copy the blocks of job ``old_id`` to this job, and return the updated splits."""
         copies = []
         for split in splits:
             block = get_split_block(split)
@@ -550,7 +568,7 @@ class _Submission:
         return tuple(copies)
 
     def _copy_reused_stages(self, cache: CachePlan) -> CachePlan:
-        """Return the plan, with the outputs of its stages stored again for this job."""
+        """Copy the outputs of reused stages to this job, and return the updated cache plan."""
 
         def copy(block: BlockRef) -> BlockRef:
             return self.put_input(self._session.blocks.get(block))
@@ -588,8 +606,11 @@ class _Submission:
         return msgspec.structs.replace(ref, plain_bytes=len(data)) if compressed else ref
 
     def _notify_owner(self, ref: BlockRef, owner: Member) -> None:
-        """Note which node begins the job, while others get the specification. A node in this
-        process is told to begin; if it refuses, the job is submitted all the same."""
+        """Record which node will start the job, while the specification is still being replicated.
+
+        An embedded node is told explicitly to start the job. If that request fails, the job still
+        counts as submitted.
+        """
         if not self._session.is_embedded:
             self._owner = owner
             return
@@ -602,10 +623,14 @@ class _Submission:
 
     @contextlib.contextmanager
     def undone_on_failure(self) -> Iterator[None]:
-        """Delete the stored data if the submission fails. An error of the check comes first."""
+        """Delete the stored data if the submission fails.
+
+        If the function check has failed too, its error takes precedence.
+        """
         try:
             yield
-        except BaseException as error:  # also for Ctrl-C and errors of the user's iterator
+        # Catch BaseException to clean up after Ctrl-C as well as errors in the user's iterator.
+        except BaseException as error:
             self._session.end_claim(self.job_id)
             try:
                 if isinstance(error, Exception):
@@ -616,12 +641,12 @@ class _Submission:
             raise
 
     def _release(self, job_id: str) -> None:
-        # Nodes that cannot be reached now delete the data later by themselves.
+        # Nodes that are unreachable now delete the data on their own later.
         with contextlib.suppress(ClusterError):
             JobPoller(self._session, job_id, None).send(ReleaseJob(job_id))
 
     def ship_functions(self) -> Functions:
-        """Return the functions as nodes get them: inline if they are small, else in a block."""
+        """Return the functions for the specification: inline if small, otherwise in a block."""
         pickled = self.pickled
         digest = self._certificate.about
         if len(pickled) <= SPEC_INLINE_BYTES_MAX:

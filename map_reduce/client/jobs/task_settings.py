@@ -1,4 +1,4 @@
-"""Describes what nodes must know to run a user's functions, for jobs and for loops."""
+"""Builds the settings that nodes need to run a user's functions, for both jobs and loops."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 
 def check_placement(session: Session, options: Options) -> None:
-    """Raise ConfigError if the session's workers cannot be placed as the options say."""
+    """Raise ConfigError if the options request a worker placement that the session cannot
+    provide."""
     if session.uses_engine and (options.workers_per_node or options.gpus_per_worker):
         raise ConfigError(
             "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
@@ -43,7 +44,7 @@ def describe_imports(
     work: Job | PipelinePlan,
     item_packages: Iterable[str] = (),
 ) -> tuple[bytes, bytes]:
-    """Return ``Functions.imports`` and ``Functions.modules`` for this work's functions."""
+    """Return the values of ``Functions.imports`` and ``Functions.modules`` for a job or plan."""
     if not session.is_private or session.inline is not None:
         return (b"" if session.is_embedded else digest_of_imports()), b""
     named = find_packages_of_job(without_buffers(pickled), used.installed, used.own)
@@ -52,8 +53,9 @@ def describe_imports(
     if session.reads_tables:
         packages.add("pyarrow")
     if not isinstance(work, Job) or work.save_as:
+        # Imported lazily, to keep startup fast.
         from map_reduce.client.checks.required_modules import (
-            list_table_packages,  # late: for a quick start
+            list_table_packages,
         )
 
         packages |= list_table_packages(work)
@@ -62,11 +64,13 @@ def describe_imports(
 
 
 def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
-    """Return the secrets in pickled functions that workers do not get with their environment."""
+    """Return the secrets in the pickled functions that workers do not get from their
+    environment."""
     secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
     if not secrets:
         return ()
-    from map_reduce.util.secret_values import find_secrets  # late: many programs have no secret
+    # Imported lazily, because many programs have no secrets.
+    from map_reduce.util.secret_values import find_secrets
 
     return find_secrets(without_buffers(pickled), secrets)
 
@@ -74,7 +78,10 @@ def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
 def make_task_rules(
     options: Options, avoided: tuple[Member, ...] = (), *, is_inline: bool = False
 ) -> TaskRules:
-    """Return the options as nodes get them. Inline tasks use whichever GPUs the script has."""
+    """Convert a job's options to the ``TaskRules`` that are sent to the nodes.
+
+    Inline tasks request no GPUs, because they use whichever GPUs the script has.
+    """
     skip = options.skip
     return TaskRules(
         skips=skip is not None,
