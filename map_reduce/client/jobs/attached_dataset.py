@@ -93,6 +93,6 @@ def attach_dataset(
             return None
         splits = spec.dataset
         pickled = spec.functions.inline
-        is_earlier = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
-        is_dataset = splits is not None or is_earlier
+        is_legacy = not spec.splits and b"client.inputs" in pickled and b"no_map" in pickled
+        is_dataset = splits is not None or is_legacy
     return AttachedDataset(session, submitted, status.name, splits, keeper) if is_dataset else None

@@ -47,7 +47,7 @@ def explain_estimated_calls(
         msgspec.structs.replace(sample, text=f"{sample.text}; map was called for {called} of them"),
         combines=job.combine is not None,
     )
-    advice = f"the times do not include the job's calls to map (about {calls:,})"
+    hint = f"the times do not include the job's calls to map (about {calls:,})"
     if policy.rate_per_s:
-        advice += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
-    return dataclasses.replace(explanation, advice=(advice,))
+        hint += f"; at its rate they take at least {format_duration(calls / policy.rate_per_s)}"
+    return dataclasses.replace(explanation, advice=(hint,))

@@ -230,12 +230,12 @@ class JobControl(StoredInput):
             JobError: the job was released with :meth:`release` before they were fetched.
             MapReduceError: see :meth:`result`.
         """
-        from map_reduce.client.results import bad_records as left_out
+        from map_reduce.client.results import bad_records as bad_record_results
 
         with self._waiting(timeout_s) as start_s:
             if isinstance(self._bad_records, MapReduceError) and self._monitor.is_released:
                 raise self._bad_records
-            if not isinstance(self._bad_records, left_out.BadRecords):
+            if not isinstance(self._bad_records, bad_record_results.BadRecords):
                 tally = self._await_success(start_s, timeout_s, warns=False).tally
                 if tally.records_skipped or tally.keys_skipped:
                     self._check_not_released()
@@ -475,7 +475,7 @@ class JobControl(StoredInput):
         return self._reader.preview(status)
 
     def _fetch_bad_records(self, tally: Tally) -> BadRecords:
-        from map_reduce.client.results import bad_records as left_out
+        from map_reduce.client.results import bad_records as bad_record_results
 
         earlier = []
         for job in self._earlier_jobs:
@@ -483,7 +483,7 @@ class JobControl(StoredInput):
                 raise job.bad_records
             if job.skipped_total:
                 earlier.append(job.bad_records)
-        return left_out.BadRecords(self._session, tally, earlier)
+        return bad_record_results.BadRecords(self._session, tally, earlier)
 
     def _as_earlier_job(self) -> EarlierJob:
         """Return this successful job's counters and bad records, for the handle of a later job."""

@@ -154,9 +154,10 @@ def estimate_job(
         sample = costs.sample_inputs(sources, share, slots, session.cluster.items_per_chunk)
         sample = replace(sample, converters=collect_converters(sources))
         reuse = ""
-        each = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
-        if job.call_policy is not None:  # its calls are cached one by one, so they are not lost
-            submit = partial(submit, records_max=each)
+        calls_per_split = max(1, SAMPLED_CALLS // max(1, len(sample.pieces)))
+        if job.call_policy is not None:
+            # The cache stays enabled. It stores each call's result, so these calls are not wasted.
+            submit = partial(submit, records_max=calls_per_split)
         elif job.options.cache:
             from map_reduce.client.cache import jobs as cached_jobs
 
@@ -173,7 +174,7 @@ def estimate_job(
     figures = replace(status.figures, cache=reuse)
     if job.call_policy is not None:
         records = status.progress.records
-        called = min(records, each * len(sample.pieces))
+        called = min(records, calls_per_split * len(sample.pieces))
         estimate = cost_estimate.explain_estimated_calls(figures, sample, job, records, called)
     else:
         estimate = cost_estimate.explain_estimated(

@@ -123,9 +123,9 @@ class JobMonitor:
         except ClusterError as error:
             raise JobLostError(f"job {self._job_id} cannot be watched: {error}") from error
         status = self._poller.status(first_part, tally, hold_s=hold_s, position=position)
-        ended = status.progress.phase in ENDED
-        self.timer.record_reply(ended, self._poller.asked_s, time.monotonic())
-        if ended and not first_part:
+        has_ended = status.progress.phase in ENDED
+        self.timer.record_reply(has_ended, self._poller.asked_s, time.monotonic())
+        if has_ended and not first_part:
             self._final_status = status
             self._session.open_jobs.pop(self._job_id, None)
             self._session.end_claim(self._job_id)
@@ -199,12 +199,12 @@ class JobMonitor:
         deadline_s = math.inf if timeout_s is None else start_s + timeout_s
         outage: Outage | None = None
         blockage: Blockage | None = None
-        unseen_s_max = HOLD_S_MAX if stop is None else STOP_S_MAX
+        check_interval_s = HOLD_S_MAX if stop is None else STOP_S_MAX
         if self._evictions is not None:
-            unseen_s_max = min(unseen_s_max, EVICTION_S_MAX)
+            check_interval_s = min(check_interval_s, EVICTION_S_MAX)
         if self.idle_watch is not None:
-            unseen_s_max = min(unseen_s_max, SAMPLE_S)
-        round_s_max = POLL_S_MAX if bar.is_shown else unseen_s_max
+            check_interval_s = min(check_interval_s, SAMPLE_S)
+        round_s_max = POLL_S_MAX if bar.is_shown else check_interval_s
         with self._session.hearing(self._job_id) as waiter:
             while True:
                 if (claim := self._session.claims.get(self._job_id)) is not None:

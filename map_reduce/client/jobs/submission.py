@@ -201,7 +201,8 @@ def submit(
         # Start the workers now, so that their startup overlaps with pickling the functions.
         session.expect_work()
     chained = any(isinstance(source, RingInput) for source in sources)
-    sent, converters = job, collect_converters(sources)
+    sent = job
+    converters = collect_converters(sources)
     if job.options.seed is not None and not stages:
         from map_reduce.client.inputs import seeding
 

@@ -66,7 +66,9 @@ def describe_imports(
 def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
     """Return the secrets in the pickled functions that workers do not get from their
     environment."""
-    secrets = tuple(one for one in known_secrets() if not (is_private and one[0] in os.environ))
+    secrets = tuple(
+        secret for secret in known_secrets() if not (is_private and secret[0] in os.environ)
+    )
     if not secrets:
         return ()
     # Imported lazily, because many programs have no secrets.
