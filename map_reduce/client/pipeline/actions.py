@@ -57,10 +57,10 @@ T_co = TypeVar("T_co", covariant=True)
 U = TypeVar("U")
 
 Columns = str | int | Sequence[str | int]
-"""The name of a column, or several. An int is a position in a tuple or list."""
+"""One or more column names. An int is an index into a tuple or list."""
 
 KeyOf = Callable[[U], Any] | Columns
-"""A function that returns an item's key, or the columns that are its key."""
+"""A way to get an item's key: a function, or one or more columns."""
 
 
 class _NoValue:
@@ -73,16 +73,18 @@ _NO_VALUE: Any = _NoValue()
 
 @with_short_tracebacks
 class Actions(Generic[T_co]):
-    """The base of :class:`Pipeline`: its last step, and the methods that run it."""
+    """The base class of :class:`Pipeline`, which holds the last step and defines the actions."""
 
     __slots__ = ("_is_earlier_job", "_last_run", "_options", "_runner", "_step")
 
     def __init__(self, runner: PipelineRunner, step: steps.Step, options: Options) -> None:
-        self._is_earlier_job = False  # whether it runs the steps before a persist or a limit
+        # True if this object runs the steps before a persist or a limit as a separate job.
+        self._is_earlier_job = False
         self._runner = runner
         self._step = step
         self._options = options
-        self._last_run: JobMonitor | None = None  # not its handle, which would keep the items
+        # Keep the monitor rather than the handle, which would keep the fetched items alive.
+        self._last_run: JobMonitor | None = None
 
     def __repr__(self) -> str:
         return explain.describe_steps(self._step)
@@ -90,7 +92,8 @@ class Actions(Generic[T_co]):
     def __reduce__(self) -> Any:
         raise TypeError("a pipeline runs only in the program that created it")
 
-    if not TYPE_CHECKING:  # type checkers would accept any name
+    # Hide __getattr__ from type checkers, which would otherwise accept any attribute.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
             from map_reduce.client.pipeline.method_hints import advise_on_method
@@ -114,8 +117,8 @@ class Actions(Generic[T_co]):
     def stream(self, *, ordered: bool = True) -> Iterator[T_co]:
         """Run the pipeline, and yield its items. Iterating over the pipeline does the same.
 
-        If the last stage has no shuffle, items arrive while it is running, and an error is raised
-        only after the items that precede it. The items do not have to fit in memory all at once.
+        If the last stage has no shuffle, items are yielded while it is running, and an error is
+        raised only after the items that precede it. The items do not all have to fit in memory.
         Closing or discarding the iterator cancels the run.
 
         >>> for length in server.read(["a", "bc"]).map(len).stream():
@@ -146,7 +149,7 @@ class Actions(Generic[T_co]):
         return self._take(check_count("take", n))
 
     def _take(self, count: int, finished: list[EarlierJob] | None = None) -> list[T_co]:
-        """Return the first items, and add the jobs that were run for them to ``finished``."""
+        """Return the first ``count`` items, and append the jobs that ran to ``finished``."""
         step = self._step
         if not count:
             return []
@@ -172,7 +175,9 @@ class Actions(Generic[T_co]):
         """
         count = check_count("top", n)
         by = check_key("top", key)
-        if self._options.seed is not None:  # the key gets seeds, and ties get a fixed order
+        if self._options.seed is not None:
+            # Use a real sort step, so that the key function is seeded and ties have a deterministic
+            # order.
             sort = steps.SortStep(
                 name_call("top", count, by), find_user_line(), (self._step,), by, True
             )
@@ -254,7 +259,8 @@ class Actions(Generic[T_co]):
         0  Rome      2
         """
         table = self._run_for_table("to_pandas()", names)
-        from map_reduce.writers import pandas_frames  # late: it needs pyarrow
+        # Imported lazily, because it requires pyarrow.
+        from map_reduce.writers import pandas_frames
 
         return pandas_frames.to_pandas(table)
 
@@ -325,8 +331,8 @@ class Actions(Generic[T_co]):
         """Start the pipeline and return its handle, without waiting for it to finish.
 
         On a cluster, the pipeline keeps running if this program exits. Use
-        ``server.attach(handle.id)`` to reconnect to it. With the cache, this call blocks while a
-        job for the same work is running there without its script.
+        ``server.attach(handle.id)`` to reconnect to it. With the cache, this call blocks while an
+        earlier script's job for the same work is still running on the cluster.
 
         >>> handle = server.read([1, 2]).map(str).start("texts")
         >>> handle.result()
@@ -415,9 +421,10 @@ class Actions(Generic[T_co]):
         storage_options: Mapping[str, Any] | None = None,
         schema: Schema = UNKNOWN,
     ) -> Iterator[PipelineHandle[T_co]]:
-        """Start a run whose tasks stage their files in this folder. The block must save them.
+        """Start a run whose tasks stage their files in ``folder``, and yield its handle.
 
-        ``schema`` is for columns that the steps do not show.
+        The ``with`` block must save the files. ``schema`` provides columns that cannot be inferred
+        from the steps.
         """
         from map_reduce.client.pipeline import saving
         from map_reduce.client.results import destinations
@@ -487,7 +494,7 @@ class Actions(Generic[T_co]):
     def _with_schema(
         self, handle: PipelineHandle[U], schema: Schema = UNKNOWN
     ) -> PipelineHandle[U]:
-        """Let a handle know the columns. If they are not given, it finds them on demand."""
+        """Give the handle a schema. If ``schema`` is unknown, the handle infers it on demand."""
         step = self._step
         handle._find_schema = cache(lambda: schema or _find_schema(step))
         return handle
@@ -503,14 +510,17 @@ class Actions(Generic[T_co]):
             return self._start(planned, name)
 
     def _start_for_loop(self, name: str = "", *, had_gpus: bool = False) -> PipelineHandle[T_co]:
-        """Start a run that only a loop reads. It ends with the script, even if the loop's iterator
-        is never closed."""
+        """Start a run whose items are consumed only by iteration.
+
+        The job is cancelled when the script exits, even if the iterator is never closed.
+        """
         handle = self._start_to_stream("iteration", name, has_loop=True, had_gpus=had_gpus)
         self._runner.end_with_script(handle)
         return handle
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
-        """Start a pipeline of pairs whose tasks write the files that a job would write."""
+        """Start a pipeline of pairs, whose tasks write files in the same layout as a job's
+        tasks."""
         check_format(save_as, TASK_FORMATS)
         handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
         handle._is_as_job = True
@@ -525,7 +535,10 @@ class Actions(Generic[T_co]):
         runs: bool = True,
         persists: bool = False,
     ) -> Planned:
-        """Plan the job of an action. If ``runs``, the parts that come before that job run now."""
+        """Plan the job for an action.
+
+        If ``runs`` is true, first run the parts of the pipeline that need separate jobs.
+        """
         finished: list[EarlierJob] = []
 
         def get_items(step: steps.LimitStep | steps.PersistStep) -> Any:
@@ -574,10 +587,14 @@ class Actions(Generic[T_co]):
         return handle
 
     def _run_for_table(self, action: str, names: Sequence[str] | None) -> Any:
-        """Return the items as a table. The rows of a last step on frames stay in Arrow's form."""
+        """Run the pipeline, and return its items as an Arrow table.
+
+        If the last step produces data frames, their rows stay in Arrow format.
+        """
         from map_reduce.writers import arrow_table
 
-        arrow_table.require_pyarrow()  # fails now if it is missing, not after the run
+        # If pyarrow is missing, fail now rather than after the run.
+        arrow_table.require_pyarrow()
         has_frames = isinstance(self._step.item_operation, plan.MapFrames)
         operations = [plan.KeepFrames()] if has_frames else []
         with one_run():
@@ -596,21 +613,21 @@ class Actions(Generic[T_co]):
         reverse: bool,
         finished: list[EarlierJob] | None = None,
     ) -> list[Any]:
-        """Return the first items of a sort, of which each task has kept its own first ones."""
+        """Return the first ``count`` items in sorted order, by merging each task's best items."""
         output = plan.StoreBest(count, reverse)
         keys = plan.KeyItems(key, "top")
         with one_run():
             rows = as_rows(last, key, self._runner.open_source)
             planned = Actions(self._runner, rows, self._options)._plan(action, output, keys)
             handle = self._start(planned._replace(is_for_script=True))
-            if isinstance(action, steps.SortStep):  # a preview of sorted items
+            if isinstance(action, steps.SortStep):
+                # This run is only a preview of the sorted items.
                 handle._hide_summary()
             pairs = handle.stream()
             where = f"{action.name} at {action.place}"
             best = [*islice(pairs, key_type_warnings.KEYS_MAX)]
-            key_type_warnings.check_best(
-                best, as_written(key), where
-            )  # each task can have had too few
+            # Check the key types here too, because each task may have seen too few keys.
+            key_type_warnings.check_best(best, as_written(key), where)
         try:
             for pair in pairs:
                 best.append(pair)
@@ -625,8 +642,9 @@ class Actions(Generic[T_co]):
 
 
 def _find_schema(last: steps.Step) -> Schema:
+    # Imported lazily, because few pipelines need it.
     from map_reduce.client.pipeline.planning.known_columns import (
-        find_table_schema,  # late: few need it
+        find_table_schema,
     )
 
     return find_table_schema(last)

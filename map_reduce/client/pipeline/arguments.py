@@ -36,13 +36,17 @@ def find_user_line() -> str:
 
 
 def _is_library(frame: FrameType) -> bool:
-    """The library's context managers are entered through ``contextlib``."""
+    """Return whether a stack frame belongs to this library.
+
+    Frames of ``contextlib`` count too, because the library's context managers are entered through
+    it.
+    """
     is_own = frame.f_code.co_filename.startswith(PACKAGE_FOLDER)
     return is_own or frame.f_globals.get("__name__") == "contextlib"
 
 
 def name_call(method: str, *arguments: Any) -> str:
-    """Return a step as people would write it, such as "filter(is_paid)"."""
+    """Return a step's display name in the form of a call, such as "filter(is_paid)"."""
     names = ", ".join(_name_argument(argument) for argument in arguments if argument is not None)
     return f"{method}({shortened(names, NAME_CHARACTERS_MAX)})"
 
@@ -61,7 +65,7 @@ def _name_argument(argument: Any) -> str:
 
 
 def check_function(method: str, function: Any, *, can_be_async: bool = False) -> Callable[..., Any]:
-    """Return the function of a step. Raises FunctionError if it is none."""
+    """Validate and return a step's function. Raises FunctionError if it is not usable."""
     if not callable(function):
         raise FunctionError(
             f"{method} needs a function, not {type(function).__name__} ({shown(function)})"
@@ -86,10 +90,10 @@ def choose_step_policy(
     calls_max: object,
     is_managed: bool = False,
 ) -> CallPolicy | None:
-    """Return how the function of a step is called. Raises FunctionError or ConfigError.
+    """Return a step's call policy, or None if it needs none. Raises FunctionError or ConfigError.
 
     Args:
-        is_managed: whether the step needs a stage of calls even without limits.
+        is_managed: whether the step needs a stage of managed calls even without limits.
     """
     check_function(method, function, can_be_async=True)
     policy = choose_policy(function, concurrency, rate, retry, version, dedupe, calls_max)
@@ -105,12 +109,12 @@ def choose_step_policy(
 
 
 def as_default(default: Any) -> Callable[[], Any] | None:
-    """Return the argument ``default`` as a ``ResultRule`` holds it."""
+    """Wrap the ``default`` argument in a function for ``ResultRule``; None if it was not given."""
     return None if default is ... else partial(operator.getitem, (default,), 0)
 
 
 def check_key(method: str, key: Any) -> ItemKey:
-    """Return the key of a step, as a plan holds it. Raises FunctionError if it is none."""
+    """Validate a step's key, and return it in the plan's form. Raises FunctionError if invalid."""
     if key is None or type(key) is int or isinstance(key, str):
         return key
     if callable(key):
@@ -124,14 +128,15 @@ def check_key(method: str, key: Any) -> ItemKey:
 
 
 def check_count(method: str, count: Any, least: int = 0) -> int:
-    """Return a number of items. Raises ConfigError if it is none."""
+    """Validate and return an item count. Raises ConfigError unless it is an integer >=
+    ``least``."""
     if not hasattr(count, "__index__") or isinstance(count, bool) or count < least:
         raise ConfigError(f"{method} needs a whole number of at least {least}, got {shown(count)}")
     return operator.index(count)
 
 
 def check_pipeline_options(options: Options | None) -> Options:
-    """Return the options of a pipeline or a loop. Raises ConfigError."""
+    """Validate and return the options for a pipeline or a loop. Raises ConfigError."""
     options = Options() if options is None else check_options(options)
     for limit in ("concurrency", "rate", "retry", "calls_max"):
         if (value := getattr(options, limit)) is not None:
@@ -143,7 +148,7 @@ def check_pipeline_options(options: Options | None) -> Options:
 
 
 def warn_of_unused_version(step: str, policy: CallPolicy) -> None:
-    """Warn if a step has a version, in a run without the cache."""
+    """Warn if a step has a ``version``, which has no effect because the cache is disabled."""
     if policy.version is not None:
         warn(
             f"{step} has a version, but the cache is off, so each run makes all its calls again. "

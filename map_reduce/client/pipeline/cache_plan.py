@@ -1,4 +1,5 @@
-"""Makes a pipeline's :class:`CachePlan`: the stages that it reuses, and the entries of the rest."""
+"""Builds a pipeline's :class:`CachePlan`: the stages to reuse, and the cache entries for the
+rest."""
 
 from __future__ import annotations
 
@@ -45,7 +46,10 @@ NOTHING_REUSED = "nothing is reused"
 
 
 class _Found(NamedTuple):
-    """A feed that may be mapped. ``is_known``: whether its splits are known before the run."""
+    """The cache lookup result for a feed that might have to run.
+
+    ``is_known`` is true if the feed's splits are known before the run.
+    """
 
     found: FoundFeed
     read: StageInput
@@ -59,10 +63,11 @@ class _Found(NamedTuple):
 
 
 class PipelineCache:
-    """The cache, as one run of a pipeline sees it.
+    """The view of the cache for one run of a pipeline.
 
     Args:
-        inputs: its described sources, which have the ``names``.
+        inputs: the descriptions of the pipeline's sources.
+        names: the names of those sources.
 
     Raises:
         ConfigError: the session has no cache, or a declared dependency is missing.
@@ -96,7 +101,7 @@ class PipelineCache:
         self._codes = describe_stages(pipeline, self._unread, self._lookup)
 
     def add_call_keys(self, stages: Sequence[Stage]) -> Iterator[Stage]:
-        """Yield the stages, those with managed calls with the key for their results."""
+        """Yield the stages, adding the cache key for call results to each stage with calls."""
         for number, stage in enumerate(stages, 1):
             if stage.calls is None:
                 yield stage
@@ -104,10 +109,10 @@ class PipelineCache:
                 yield replace(stage, calls=replace(stage.calls, cache_key=self._calls[number].key))
 
     def identify_code(self, split_input: SplitInput) -> str:
-        """Finish the fingerprints, and return a digest of the code up to the first managed calls.
+        """Finalize the fingerprints, and return a digest of the code up to the first managed calls.
 
-        A run that shares those calls does the same work, whatever its limits and later steps are.
-        The digest is "" for a run that only counts calls or looks answers up.
+        A run with the same calls does the same work, regardless of its limits and later steps. The
+        digest is "" for a run that only counts calls or looks up cached results.
         """
         self._choose_names(_by_source(split_input))
         parts: list[str | bytes] = []
@@ -125,10 +130,10 @@ class PipelineCache:
         put: Callable[[bytes], BlockRef],
         put_lasting: Callable[[bytes], BlockRef],
     ) -> CachePlan:
-        """Return the plan for a job, and store the blocks that it reuses. Raises ClusterError."""
+        """Return a job's cache plan, and store the blocks that it reuses. Raises ClusterError."""
         sources = _by_source(split_input)
         tokens = self._tokens(split_input)
-        restored: dict[str, CachedStage] = {}  # by edition
+        restored: dict[str, CachedStage] = {}  # edition -> stage
         with_output: set[str] = set()
 
         def restore(stage: CachedStage, is_needed: bool) -> bool:
@@ -169,7 +174,8 @@ class PipelineCache:
         )
 
     def forecast(self, slots: int) -> list[str]:
-        """Return sentences on what a run would reuse. Raises InputError or ClusterError."""
+        """Return sentences that describe what a run would reuse. Raises InputError or
+        ClusterError."""
         lineage, feeds = self._look_ahead(self._split_sources(slots))
         sentences = _summarize(lineage, feeds, is_forecast=True)
         sentences += (
@@ -181,8 +187,12 @@ class PipelineCache:
         return sentences or [NOTHING_REUSED]
 
     def measure_reuse(self, slots: int) -> tuple[dict[str, float], float]:
-        """Return the share of each step that a run would not repeat, by the step's label, and the
-        share of the stages that have run before. Raises as :meth:`forecast`."""
+        """Return how much work a run would reuse. Raises the same exceptions as :meth:`forecast`.
+
+        Returns:
+            The reusable fraction of each step, by label, and the fraction of the stages that have
+            run before.
+        """
         sources = self._split_sources(slots)
         lineage, feeds = self._look_ahead(sources)
         shares: dict[str, float] = {}
@@ -198,15 +208,18 @@ class PipelineCache:
             for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
                 shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
         of_steps = {text: share for text, share in shares.items() if text.startswith("step ")}
-        # These include the stages of which only the manifest is stored.
+        # This lineage also includes the stages for which only the manifest is stored.
         known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
         return of_steps, len(known.reused) / max(1, len(known.stages))
 
     def _list_unanswered(self, use: CacheUse) -> Iterator[CachedFeed]:
-        """Yield the feeds with a split that has no results, and the calls without any answer."""
+        """Yield the feeds that have an uncached split, and the call feeds with no cached
+        results."""
         for found in use.feeds:
             is_missing = not all(split and split.ranges for split in found.cached.splits)
-            if is_missing and found.feed.stage + 1 not in self._calls:  # which use their answers
+            # Skip a feed that is followed by a stage with calls, since those calls reuse their own
+            # cached results.
+            if is_missing and found.feed.stage + 1 not in self._calls:
                 yield found.feed
         for calls in self._calls.values():
             if not self._lookup.store.find([calls.key]):
@@ -221,7 +234,7 @@ class PipelineCache:
         return lineage, self._look_up(lineage, sources)
 
     def _choose_names(self, sources: Sequence[SourceSplits]) -> None:
-        """Let the steps without calls find their results under earlier names, too."""
+        """Let steps without calls also find results that were cached under earlier names."""
         cache = self._lookup.cache
         names = self._lookup.names
         if cache.version is None:
@@ -234,7 +247,7 @@ class PipelineCache:
             self._codes = describe_stages(self._plan, self._unread, self._lookup)
 
     def _list_code(self, lineage: Lineage) -> Iterator[CachedCode]:
-        """Yield the code of the calls, and of the stages that are stored as a whole."""
+        """Yield the cached code of all calls, and of the stages that are cached as a whole."""
         yield from (calls.code for calls in self._calls.values())
         for stage in lineage.list_recognisable():
             code = self._codes[stage.number - 1]
@@ -256,8 +269,11 @@ class PipelineCache:
     def _choose_stages(
         self, sources: Sequence[SourceSplits], restore: Callable[[CachedStage, bool], bool]
     ) -> Lineage:
-        """Let stages run until all outputs that the running ones need are there, and all bad
-        records of the others."""
+        """Decide which stages are reused and which must run.
+
+        A cached stage must run again if a running stage needs its output and that output is gone,
+        or if its bad records cannot be restored. Repeat until no further stage is affected.
+        """
         lost: frozenset[int] = frozenset()
         while True:
             lineage = Lineage(self._plan, self._codes, sources, self._store, self._skip, lost)
@@ -271,8 +287,11 @@ class PipelineCache:
             lost |= gone
 
     def _look_up(self, lineage: Lineage, sources: Sequence[SourceSplits]) -> list[_Found]:
-        """Find the entries of the feeds that may be mapped. Those of reused stages are looked up
-        too, which keeps them in the cache for the day when a file is added."""
+        """Look up the cache entries of the feeds that might have to run.
+
+        The feeds of reused stages are looked up too. That keeps their entries from being evicted,
+        so that they are still available when an input file is added.
+        """
         found = []
         reused = lineage.reused
         recognisable = {stage.number for stage in lineage.list_recognisable()}
@@ -345,9 +364,10 @@ def _summarize(lineage: Lineage, feeds: Sequence[_Found], *, is_forecast: bool) 
 
 
 def _list_likely(lineage: Lineage, feeds: Sequence[_Found]) -> Iterator[_Found]:
-    """Yield the feeds that have splits, and of the two ways of a join only one.
+    """Yield the feeds that have splits, including only the likelier strategy of each join.
 
-    While the small side has yet to run, that is the shuffle if it has entries from an earlier run.
+    If a join's small side has not run yet, assume a shuffle join if that has cache entries from an
+    earlier run, and a broadcast join otherwise.
     """
     guesses = dict.fromkeys(lineage.stages, True)
     for feed in feeds:

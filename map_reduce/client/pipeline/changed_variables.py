@@ -24,7 +24,7 @@ _COMPARED_TYPES = (str, bytes, int, bool, NoneType)
 
 
 class Variable:
-    """A global or a cell that a function reads, with a mark of the value that it had at first."""
+    """A global or closure variable that a function reads, with a marker of its initial value."""
 
     def __init__(self, name: str, holder: dict[str, Any] | CellType, function: FunctionType):
         self.name = name
@@ -35,7 +35,7 @@ class Variable:
         self.first_mark = self.mark()
 
     def values(self) -> list[Any]:
-        """Return its value; nothing if it has none."""
+        """Return a list with the variable's current value, or an empty list if it is unbound."""
         holder = self._holder
         try:
             return [holder[self.name] if isinstance(holder, dict) else holder.cell_contents]
@@ -43,7 +43,7 @@ class Variable:
             return []
 
     def mark(self) -> object:
-        """Return what tells its value from others, without keeping an object alive."""
+        """Return a marker that identifies the current value without keeping any object alive."""
         for value in self.values():
             if type(value) is float:
                 return float, value.hex()
@@ -52,10 +52,12 @@ class Variable:
 
 
 def note_variables(arguments: Any) -> tuple[Variable, ...]:
-    """Return the variables of the functions in a step's arguments, and of those that they call."""
+    """Return the variables that a step's functions read, directly or through functions they
+    call."""
     found: dict[object, Variable] = {}
     functions = [*_list_functions(arguments)]
-    for function in functions:  # it grows
+    # The list grows during the iteration, as further functions are discovered.
+    for function in functions:
         for variable in _list_variables(function):
             if variable.first_mark is not None and variable.identity not in found:
                 found[variable.identity] = variable
@@ -79,7 +81,11 @@ def _list_functions(value: Any) -> Iterator[FunctionType]:
 
 
 def _list_variables(function: FunctionType) -> Iterator[Variable]:
-    """Leave out the functions that workers import, which have the variables of their module."""
+    """Yield the closure variables and globals that a function reads.
+
+    Functions that workers import are skipped, because they use the variables of the imported
+    module.
+    """
     code = function.__code__
     if function.__globals__.get("__name__") != "__main__" and "<" not in function.__qualname__:
         return
@@ -93,7 +99,8 @@ def _list_variables(function: FunctionType) -> Iterator[Variable]:
 
 
 def warn_of_changed_variables(last: steps.Step) -> None:
-    """Check the steps that are about to run."""
+    """Warn if a variable that ``last`` or an earlier step reads has changed since the step was
+    added."""
     uses = [(step, one) for step in steps.in_running_order(last) for one in step.variables]
     first_marks = defaultdict(set)
     for _, variable in uses:

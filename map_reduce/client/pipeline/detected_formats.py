@@ -1,4 +1,4 @@
-"""Passes what was detected in the input files to the ready-made steps that read them."""
+"""Passes the detected format of the input files to the built-in maps that read them."""
 
 from __future__ import annotations
 
@@ -22,8 +22,11 @@ from map_reduce.session.cluster import Session
 
 
 def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, AnyInput]:
-    """Return a feed and the source that it reads. A sample of the source says nothing about items
-    that a step has changed, so only filters can stand before the ready-made step."""
+    """Detect the format of a feed's source, and return the updated feed and source.
+
+    A built-in map is adapted only if at most filters precede it, because a sample of the source
+    says nothing about items that an earlier step has changed.
+    """
     feed = replace(feed, operations=tuple(_with_folder(one, data) for one in feed.operations))
     steps = feed.operations
     index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
@@ -37,7 +40,8 @@ def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, 
 def _with_folder(step: ItemOperation, data: AnyInput) -> ItemOperation:
     if not isinstance(step, PlaceRecords):
         return step
-    from map_reduce.client.inputs.seeding import find_folder  # late: few pipelines have places
+    # Imported lazily, because few pipelines use seed paths.
+    from map_reduce.client.inputs.seeding import find_folder
 
     return replace(step, places=replace(step.places, folder=find_folder(data)))
 
@@ -49,7 +53,8 @@ def _can_change_items(step: ItemOperation) -> bool:
 def recognise_plan(
     session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[PipelinePlan, list[AnyInput]]:
-    """Return a plan and its sources, after :func:`recognise_feed` for each feed that reads one."""
+    """Apply :func:`recognise_feed` to each feed that reads a source. Return the plan and
+    sources."""
     inputs = [*sources]
     stages = []
     for stage in plan.stages:

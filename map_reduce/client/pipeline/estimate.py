@@ -26,17 +26,19 @@ _UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
 class StepEstimate(NamedTuple):
-    """The calls of one step. Its numbers are None if its input needs calls that are yet to come.
+    """The estimated calls of one step.
+
+    The numbers are None if the step's input depends on calls that have not been made yet.
 
     Attributes:
-        name: that of its function.
-        items: all items that the step gets.
-        different: the different ones among them, if the step has ``dedupe``.
-        cached: the items, or the different ones, whose results are in the cache.
-        calls: the calls that the next run makes, without retries. A batch is one call.
-        duration_s: the time that they take at the step's rate; None if it has none.
-        depends_on: the steps whose missing results hide the numbers.
-        is_limited: whether a ``limit`` follows, so that the run can need fewer calls.
+        name: the name of the step's function.
+        items: the number of items that the step receives.
+        different: the number of distinct items, if the step has ``dedupe``.
+        cached: the number of items, or of distinct items, whose results are in the cache.
+        calls: the number of calls in the next run, excluding retries. A batch is one call.
+        duration_s: how long these calls take at the step's rate limit, or None if it has none.
+        depends_on: the earlier steps whose results are needed to determine the numbers.
+        is_limited: whether a ``limit`` follows, in which case the run might need fewer calls.
     """
 
     name: str
@@ -62,10 +64,12 @@ class StepEstimate(NamedTuple):
 
 
 class Estimate(tuple[StepEstimate, ...]):
-    """An entry for each step with calls, in the order of the steps. It prints a line for each.
+    """A :class:`StepEstimate` for each step that makes calls, in order. Prints as one line per
+    step.
 
     Attributes:
-        warnings: say which stored answers the steps could take over. They are printed too.
+        warnings: messages about cached call results that the steps could adopt. They are printed
+            too.
     """
 
     warnings: Sequence[str] = ()
@@ -77,7 +81,10 @@ class Estimate(tuple[StepEstimate, ...]):
 
 
 def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -> Estimate:
-    """Run what comes before each stage of calls, if that needs no call. Raises as a run does."""
+    """Estimate the calls of each stage, by running the preceding steps if they need no new calls.
+
+    Raises the same exceptions as a real run.
+    """
     warnings = _offer_stored_answers(runner, planned, options)
     stages = dict(enumerate(planned.plan.stages, 1))
     needs: dict[int, set[int]] = {}
@@ -116,7 +123,10 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
 
 
 def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Options) -> list[str]:
-    """Warn as the real run would, which has all steps and another name than the dry ones."""
+    """Return the warnings about adoptable call results that the real run would issue.
+
+    The dry runs cannot produce them, because they have other job names and only some of the steps.
+    """
     if options.caching is None:
         return []
     from map_reduce.client.cache.call_keys import describe_steps
@@ -130,7 +140,7 @@ def _offer_stored_answers(runner: PipelineRunner, planned: Planned, options: Opt
 
 
 def has_earlier_calls(last: steps.Step) -> bool:
-    """Whether a ``limit`` or a ``persist`` would make calls if it ran as a job of its own."""
+    """Return whether a ``limit`` or ``persist`` would make calls if it ran as a separate job."""
     after_calls: set[steps.Step] = set()
     for step in steps.in_running_order(last):
         is_call = isinstance(step.item_operation, plan.CallItems)
@@ -148,8 +158,10 @@ def _list_inputs(stage: plan.PlannedStage) -> Iterator[int]:
 def _plan_dry_run(
     runner: PipelineRunner, planned: Planned, needed: set[int], output: plan.CountCalls
 ) -> Planned:
-    """Return a plan with only these stages. The others read nothing, so that all keep their
-    numbers."""
+    """Return a dry-run plan for the ``needed`` stages.
+
+    The other stages are replaced by empty ones, so that the stage numbers stay the same.
+    """
     nothing = plan.Feed(StageInput(source=len(planned.sources)))
     stages = [
         _without_calls(stage)

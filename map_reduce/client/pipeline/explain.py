@@ -21,7 +21,7 @@ _BROADCAST = "; broadcast if it fits in the memory of each worker, or else more 
 
 
 class PlanText(str):
-    """The stages of a pipeline, as text. A notebook or a prompt shows it as ``print`` would."""
+    """A plan description that a notebook or the REPL displays without quotes, as ``print`` does."""
 
     __slots__ = ()
 
@@ -30,7 +30,7 @@ class PlanText(str):
 
 
 def describe_steps(last: steps.Step) -> str:
-    """List the steps of a pipeline. A step names its inputs, unless it takes the one above it."""
+    """List a pipeline's steps. A step's inputs are shown unless it reads from the line above."""
     ordered = []
     whole = dict[steps.Step, steps.Step]()
     for step in steps.in_running_order(last):
@@ -55,8 +55,11 @@ def describe_steps(last: steps.Step) -> str:
 def describe_plan(
     planned: Planned, reuse: Sequence[str] = (), reason: Reason | None = None
 ) -> PlanText:
-    """List the stages that run if the sides of joins fit, each with its inputs, its fused steps and
-    its output; then the ``reason`` why tasks are not divided, and the sentences about the cache."""
+    """Describe the stages that run if all broadcast sides of joins fit in memory.
+
+    Each stage is listed with its inputs, fused steps and output. The text ends with the ``reason``
+    why tasks are not divided, and with the ``reuse`` sentences about the cache.
+    """
     stages = planned.plan.stages
     labels = planned.plan.label_stages()
     lines = []
@@ -79,7 +82,7 @@ def describe_plan(
 
 
 def with_last_run(planned: PlanText, status: JobStatus | None) -> PlanText:
-    """Add the metrics of a run that has ended, if there is one."""
+    """Append the metrics of the last finished run, if any, to a plan description."""
     if status is None:
         return planned
     from map_reduce.client.explain import explain_measured
@@ -105,7 +108,7 @@ def _describe_feed(feed: plan.Feed, planned: Planned, labels: dict[int, int]) ->
 
 
 _PREPARATIONS = (plan.KeyItems, plan.KeyForJoin, plan.RouteForJoin, plan.NumberTies)
-"""Operations that belong to the output of their stage."""
+"""Operations that only prepare a stage's output, and are therefore not shown as steps."""
 
 
 def _list_shown(operations: Sequence[plan.ItemOperation]) -> list[plan.ItemOperation]:
@@ -164,8 +167,10 @@ def _describe_output(output: plan.StageOutput, is_last: bool) -> str:
 
 
 def _adds(reducer: object) -> bool:
-    """Whether the reducer computes a built-in sum or mean. These add arrays only after the shuffle,
-    to preserve the order of the additions."""
+    """Return whether the reducer computes a built-in sum or mean.
+
+    These reducers add arrays only after the shuffle, to preserve the order of the additions.
+    """
     if isinstance(reducer, _DictReducer):
         return any(map(_adds, reducer.parts.values()))
     if isinstance(reducer, FiguresReducer):

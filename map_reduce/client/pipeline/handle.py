@@ -1,4 +1,4 @@
-"""The handle through which a user follows a running pipeline and gets its items."""
+"""``PipelineHandle``, through which the user monitors a running pipeline and gets its items."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class PipelineHandle(JobControl, Generic[T]):
     The pipeline runs as one job, whose progress and counters you can read, and which you can
     cancel. The handle can be the input of another pipeline or job, which reads it like a list.
 
-    Its attribute ``id`` names the job, for example for :meth:`ServerInterface.attach`.
+    The ``id`` attribute identifies the job, for example in :meth:`ServerInterface.attach`.
 
     For example::
 
@@ -45,10 +45,13 @@ class PipelineHandle(JobControl, Generic[T]):
     _PREVIEW_COLUMNS = ()
 
     _is_as_job = False
-    """Whether it saves as a job does. Its parts say so too, but without results it has none."""
+    """Whether the pipeline saves its files in the layout of a job.
+
+    The output parts record this too, but a run without results has no parts.
+    """
 
     _find_schema: Callable[[], Schema] = Schema
-    """Returns what is known of the columns. It can read headers and samples of the input."""
+    """A function that returns the known columns. It may read headers and samples of the input."""
 
     def __await__(self) -> Generator[Any, None, list[T]]:
         from map_reduce.client.jobs import async_wait
@@ -142,7 +145,7 @@ class PipelineHandle(JobControl, Generic[T]):
         """Wait for the pipeline to finish, and write its items to files. See :meth:`Pipeline.save`.
 
         If the pipeline was started with ``save_as``, its tasks have already written the files, and
-        ``format`` and ``partition_by`` can be left out. Otherwise this process writes them. The
+        ``format`` and ``partition_by`` can be omitted. Otherwise this process writes them. The
         items stay in the cluster until they are released or expire.
 
         For example::
@@ -225,7 +228,9 @@ class PipelineHandle(JobControl, Generic[T]):
             )
         self._finish_saving(status)
         if saved_as and any(part.is_staged for part in self._reader.parts(status)):
-            self.release()  # the files were in the destination, so the job has none left
+            # The files were staged in the destination and are now published, so the job has no data
+            # left.
+            self.release()
         return files
 
     def as_source(self) -> AnyInput:
@@ -237,8 +242,10 @@ class PipelineHandle(JobControl, Generic[T]):
             return RingInput(parts_to_splits(parts, as_items=True), (), self.fetch_block)
 
     def _take_table(self, names: Sequence[str] | None) -> Any:
-        """Do what :meth:`to_arrow` does, but with the columns that tasks have built. The handle has
-        no items afterwards."""
+        """Like :meth:`to_arrow`, but build the table from the columns that the tasks produced.
+
+        The handle has no items afterwards.
+        """
         from map_reduce.writers.arrow_table import TableTypes
         from map_reduce.writers.item_columns import ItemColumns, pack_columns, unpack_columns
         from map_reduce.writers.items import batches_to_table
@@ -248,7 +255,9 @@ class PipelineHandle(JobControl, Generic[T]):
         with self._waiting(None) as start_s:
             for part in self._reader.fetch_parts(self._await_items(start_s, None)):
                 for keys, values in read_part_lists(part, self._session, self.id, load_next):
-                    if keys:  # a reduce has written them, as it does for any job
+                    if keys:
+                        # A reduce task wrote these items as keys and values, as it does for any
+                        # job.
                         pairs = [*zip(keys, values, strict=True)]
                         batches.append(pack_columns(pairs) or pairs)
                     else:
@@ -273,7 +282,10 @@ class PipelineHandle(JobControl, Generic[T]):
     def _stream_parts(
         self, timeout_s: float | None, ordered: bool, bar: ProgressBar | None = None
     ) -> Iterator[OutputPart]:
-        """Yield each part once, as soon as it is ready. Raises the job's error in its place."""
+        """Yield each output part once, as soon as it is ready.
+
+        If the job fails, raise its error after the parts that precede the failure.
+        """
         position = StreamPosition()
         order = PartOrder(ordered=ordered)
         with nullcontext(bar) if bar else self._monitor.new_bar() as bar:
@@ -284,7 +296,7 @@ class PipelineHandle(JobControl, Generic[T]):
                 with self._waiting(timeout_s) as start_s:
                     status = self._monitor.wait_for_news(start_s, timeout_s, bar, position=position)
                 bar.make_room()
-                # The parts that were ready before a failure still come out. _await_items() below
+                # Still yield the parts that were ready before a failure. _await_items() below
                 # raises the error.
                 if status.failure is not None:
                     yield from order.add(self._reader.parts(status))

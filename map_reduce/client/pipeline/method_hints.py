@@ -17,7 +17,7 @@ _AGGREGATES = {
 }
 
 _NULL_KEYS = "  # a key of None matches nothing"
-"""Unlike in pandas and in the joins of RDDs."""
+"""A caveat for join hints, because None keys do match in pandas and in Spark's RDD joins."""
 
 _SHUFFLE = "map(lambda item: (random.random(), item)).sort(0).map(lambda pair: pair[1])"
 
@@ -123,10 +123,10 @@ _NAMES = {
 }
 
 ADVICE = {name: advice for names, advice in _NAMES.items() for name in names.split()}
-"""For each foreign name, the calls that do the same here."""
+"""Maps method names from other libraries to the equivalent pipeline code."""
 
 _PER_GROUP_NAMES = ("first", "head", "nlargest", "nsmallest", "unique", "value_counts", "describe")
-"""After ``groupby`` in pandas, these apply to each group, but their hints apply to all items."""
+"""Methods that apply per group after a pandas ``groupby``. Their hints would apply to all items."""
 
 _SERVER_NAMES = {
     "starmap": "list(server.map(lambda item: function(*item), items))",
@@ -143,19 +143,22 @@ _SERVER_NAMES = {
 }
 
 SERVER_ADVICE = {name: advice for names, advice in _SERVER_NAMES.items() for name in names.split()}
-"""The same for the methods of a pool, an executor or a Spark context."""
+"""Maps method names of pools, executors and Spark contexts to the equivalent ``server`` code."""
 
 
 def advise_on_method(name: str, *, is_grouped: bool) -> str:
-    """Return the end of the message for a method that pipelines lack; "" if it is unknown."""
+    """Return a hint to append to the error for a missing pipeline method, or "" if none is
+    known."""
     if is_grouped and name in _PER_GROUP_NAMES:
         return ""
     return f"; write {ADVICE[name]}" if name in ADVICE else ""
 
 
 def refuse_model_class(function: object) -> None:
-    """Raise FunctionError for a class whose instances are meant to be called with the batches, as
-    in Ray Data. A class that can make items of a batch is a function like any other."""
+    """Raise FunctionError for a model class whose instances take the batches, as in Ray Data.
+
+    A class whose constructor can turn a batch into items is accepted like any other function.
+    """
     if not isinstance(function, type) or type(function).__call__ is not type.__call__:
         return
     defined = {name for base in function.__mro__[:-1] for name in vars(base)}
@@ -170,7 +173,7 @@ def refuse_model_class(function: object) -> None:
 
 
 def advise_on_keyword(name: str, value: object) -> str:
-    """Return what to do about a keyword that ``server.map`` does not have; "" if it is unknown."""
+    """Return a hint for a keyword that ``server.map`` does not accept, or "" if none is known."""
     if name in ("chunksize", "batch_size"):
         return "remove it: the batch size adapts to how long the calls take"
     if name in Options.__struct_fields__:

@@ -1,4 +1,4 @@
-"""Lets a pipeline read its files as tables if its first step asks for columns by name."""
+"""Makes a pipeline read its files as tables if its first step refers to columns by name."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from map_reduce.util.user_warnings import warn
 OpenSource = Callable[[Any], PipelineSource]
 
 ANY_COLUMN = "\0"
-"""A key for steps that take rows even if they name no column. No text has this name, so a file is
-a table only if its ending or its format says so, and other text stays lines."""
+"""A placeholder column name for steps that need rows but do not name any column.
+
+No file has a column with this name. A file is therefore read as a table only if its extension or
+format indicates one, and other text files are still read as lines.
+"""
 
 _DEPTH_MAX = 100
-"""Steps are not followed further back than this, since a loop can add thousands."""
+"""Maximum number of steps to trace back towards the source, since a loop can add thousands."""
 
 _PASS_THROUGH = steps.SampleStep | steps.ConcatStep | steps.RebalanceStep | steps.LimitStep
 """Steps that neither inspect nor change their items."""
@@ -45,7 +48,7 @@ def warn_if_table_is_read_as_lines(last: steps.Step) -> None:
 
 
 def with_table_inputs(step: steps.Step, open_source: OpenSource) -> steps.Step:
-    """Return the step with inputs that have the columns that it names."""
+    """Return the step, with its inputs read as tables if it refers to columns by name."""
     keys: tuple[Any, ...] = (step.item_key,) * len(step.inputs)
     if isinstance(step, steps.JoinStep):
         keys = step.keys
@@ -56,8 +59,11 @@ def with_table_inputs(step: steps.Step, open_source: OpenSource) -> steps.Step:
 
 
 def as_rows(step: steps.Step, key: Any, open_source: OpenSource, depth: int = 0) -> steps.Step:
-    """Return a step that gives rows in place of lines, if the key has names and no function has
-    got the lines. Otherwise return the same step."""
+    """Return a variant of ``step`` that yields rows instead of lines.
+
+    This applies only if ``key`` contains column names, and no function has processed the lines yet.
+    Otherwise return ``step`` unchanged.
+    """
     parts = key if isinstance(key, tuple) else (key,)
     names = [part for part in parts if isinstance(part, str)]
     if not names or depth > _DEPTH_MAX:

@@ -13,7 +13,8 @@ _HINT = 'for len, write count(); for ["a"], select("a") or assign(a=f); for [:5]
 
 
 class WithOperatorHints(type):
-    """Makes a class whose name has the hint only in the errors of Python itself."""
+    """A metaclass that adds the hint to a class's name, but only in the interpreter's own
+    errors."""
 
     def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> Any:
         return super().__new__(cls, f"{name} ({_HINT})", bases, {"__qualname__": name, **namespace})

@@ -1,4 +1,5 @@
-"""``Pipeline``: the steps that users can apply to their data. ``actions.py`` runs them."""
+"""``Pipeline`` and the steps that users can apply to their data. The actions are in
+``actions.py``."""
 
 from __future__ import annotations
 
@@ -56,19 +57,20 @@ else:
     D = TypeVar("D")
 
 ValueOf = Callable[[U], Any] | str | int
-"""A function that returns a value of a row, or the column that has it."""
+"""A way to get a value from a row: a function, or a column's name or index."""
 
 ReducerOrDict = Callable[[Any, list[Any]], Any] | Mapping[str, Any]
 
 FigureOf = ReducerOrDict | tuple[ValueOf[U], ReducerOrDict]
-"""A reducer of a group's rows, or a column and a reducer of its values."""
+"""One aggregate: a reducer for a group's rows, or a column paired with a reducer for its values."""
 
 AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 """The result of an ``async def`` function that returns or yields items."""
 
 
 class _AnyFrame(Protocol):
-    """A frame of pandas, Polars or Arrow. It gives its rows, whatever its ``__iter__`` yields."""
+    """A pandas, Polars or Arrow data frame. Pipelines read its rows, whatever ``__iter__``
+    yields."""
 
     @property
     def columns(self) -> Any: ...
@@ -78,11 +80,14 @@ class _AnyFrame(Protocol):
 
 
 LIST_ITEMS, FRAME_ROWS = 1000, 10_000
-"""The default sizes of batches. Making a frame takes up to a millisecond, however small it is."""
+"""Default batch sizes for lists and for data frames.
+
+Frames get larger batches, because even a small frame takes up to a millisecond to build.
+"""
 
 
 def read(runner: PipelineRunner, data: Any, options: Options | None) -> Pipeline[Any]:
-    """Return the pipeline of an input; see :meth:`ServerInterface.read`."""
+    """Return a pipeline that reads ``data``. See :meth:`ServerInterface.read`."""
     options = check_pipeline_options(options)
     if isinstance(data, Pipeline):
         return Pipeline(data._runner, data._step, merge_options(data._options, options))
@@ -260,7 +265,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 
         If the function returns a data frame, its rows become the items, as in :meth:`map_batches`.
         Returning a string or a dict is an error, because its characters or keys are rarely what you
-        want. A function of :mod:`map_reduce.maps` gives its (key, value) pairs. For the other
+        want. A built-in map from :mod:`map_reduce.maps` gives (key, value) pairs. For the other
         arguments, see :meth:`map`.
 
         >>> server.read(["a b", "c"]).flat_map(str.split).collect()
@@ -341,7 +346,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 
         If the function returns a pandas, Polars or Arrow data frame, its rows become the items.
         A function that never returns a value gives no items, so ``map_batches(insert).count()`` can
-        fill a database. From any other function, ``None`` is a failure, and its batch runs again.
+        fill a database. If any other function returns ``None``, that counts as a failure, and the
+        batch runs again.
 
         >>> server.read([3, 1, 2]).map_batches(lambda batch: [n * 2 for n in batch]).collect()
         [6, 2, 4]
@@ -349,8 +355,8 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         >>> rows.map_batches(lambda table: table.select(["price"]), format="arrow").collect()
         [{'price': 2}]
 
-        The last batch of each task can be shorter. To locate a bad record that is to be skipped, a
-        task maps its records in batches of one.
+        The last batch of each task can be shorter. To find out which record must be skipped, a
+        task falls back to batches of one record.
 
         With any of the keyword arguments of :meth:`map`, or with an ``async def`` function, each
         batch counts as one call. If that call fails, the whole batch is one bad record. With the
@@ -436,17 +442,17 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     ) -> Pipeline[dict[str, Any]]:
         """Add or replace a column with the results of a slow or paid function, such as a model.
 
-        The cache and ``dedupe`` know a call only by the values that the function gets, so other
-        columns and the order of the rows can change. For a quick function, :meth:`assign` is
-        faster. For the other arguments, see :meth:`map`.
+        The cache and ``dedupe`` identify a call only by the function's arguments, so other columns
+        and the order of the rows can change. For a cheap function, :meth:`assign` is faster. For
+        the other arguments, see :meth:`map`.
 
         >>> server.read([{"id": 1, "text": "tea"}]).with_column("size", len, "text").collect()
         [{'id': 1, 'text': 'tea', 'size': 3}]
 
         Args:
-            name: the column that gets the results.
+            name: the column in which to store the results.
             columns: the columns whose values are the function's arguments.
-            batch_size: if given, the function gets a list of up to this many values for each
+            batch_size: if given, the function receives a list of up to this many values for each
                 column, and returns one result for each row, in order.
         """
         from map_reduce.client.pipeline import row_steps
@@ -522,7 +528,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.ConcatStep, "concat()", other=other)
 
     def rebalance(self) -> Pipeline[T_co]:
-        """Store the items, so that all workers can share the slow steps that follow.
+        """Store and redistribute the items, so that all workers run the slow steps that follow.
 
         Use it after a ``flat_map`` that expands a few records into many items.
 
@@ -532,7 +538,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.RebalanceStep, "rebalance()")
 
     def limit(self, n: int) -> Pipeline[T_co]:
-        """Keep the first ``n`` items. The steps before it may never see the later ones.
+        """Keep the first ``n`` items. Earlier steps might never run on the remaining items.
 
         >>> server.read([3, 1, 2]).sort().limit(2).map(str).collect()
         ['1', '2']
@@ -541,9 +547,9 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.LimitStep, name_call("limit", count), count)
 
     def persist(self) -> Pipeline[T_co]:
-        """Run the steps so far only once, at the first action, and keep the items for later ones.
+        """Run the preceding steps only once, at the first action, and keep the items for reuse.
 
-        The items stay in the cluster until you call :meth:`release`, or until the script ends.
+        The items stay in the cluster until you call :meth:`release`, or until the script exits.
 
         >>> numbers = server.read(["3", "4"]).map(int).persist()
         >>> numbers.count(), numbers.top(1)
@@ -832,7 +838,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
         return self._then(steps.ItemStep, name, operation)
 
     def _derive(self, add_steps: Callable[..., steps.Step], *arguments: Any) -> Pipeline[Any]:
-        """Return the pipeline with the steps that a function of ``row_steps.py`` adds."""
+        """Return a new pipeline, extended by ``add_steps``, a function from ``row_steps.py``."""
         last = add_steps(self._step, *arguments, self._runner.open_source)
         last = replace(last, variables=note_variables(arguments))
         return Pipeline(self._runner, last, self._options)
@@ -840,7 +846,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
     def _then(
         self, kind: Callable[..., steps.Step], name: str, *fields: Any, other: Any = ...
     ) -> Pipeline[Any]:
-        """Return the pipeline with one more step, which can also take the items of ``other``."""
+        """Return a new pipeline with one more step, whose optional second input is ``other``."""
         inputs = [self._step]
         options = self._options
         if other is not ...:
@@ -860,7 +866,7 @@ class Pipeline(Actions[T_co], metaclass=WithOperatorHints):
 
 
 def _warn_if_not_a_direction(key: object, reverse: object) -> None:
-    """Warn about a string as ``reverse``, unless it asks for the descending order that it gives."""
+    """Warn if ``reverse`` is a non-empty string other than "desc" or "descending"."""
     if isinstance(reverse, str) and reverse.lower() not in ("", "desc", "descending"):
         warn(
             f"sort takes {reverse!r} as reverse=True, so the order is descending. To sort by "

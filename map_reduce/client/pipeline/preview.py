@@ -1,12 +1,13 @@
 """Fetches the first items of a pipeline, reading little more of its input than necessary.
 
-Splitting a whole input can take minutes: its lines are counted, or its items are stored. So if a
-plan is a single pass over its sources, it runs in *rounds*. Each is a small job over the next
-pieces of a source, with more pieces than the last one. Each task stops when it has enough items.
+Splitting a whole input can take minutes, because its lines must be counted or its items stored. A
+plan that makes a single pass over its sources therefore runs in *rounds*. Each round is a small job
+over the next chunks of a source, with more chunks than the previous round. Each task stops when it
+has enough items.
 
 Calls with limits or retries cost time or money, so the stages around them also run in rounds. Each
-stage requests as few items as possible from the previous one, and these items pass through this
-process.
+stage requests as few items as possible from the previous one, and these items pass through the
+script's process.
 """
 
 from __future__ import annotations
@@ -57,10 +58,10 @@ from map_reduce.shipping.items import pickle_items
 from map_reduce.util.user_warnings import warn
 
 PIECE_BYTES = 1 << 20
-"""The size of the pieces of a file."""
+"""Size of the chunks in which a preview reads a file."""
 
 PIECES_MAX = 64
-"""The most pieces of a round, which are all in this process's memory."""
+"""Maximum number of chunks per round. The script holds all of a round's chunks in memory."""
 
 ROUND_GROWTH = 4
 
@@ -73,11 +74,11 @@ def take_first(
     start: Callable[[Planned], PipelineHandle[Any]],
     finished: list[EarlierJob] | None = None,
 ) -> list[Any]:
-    """Run a plan whose output has the limit ``count``, and return its first items.
+    """Run a plan whose output is limited to ``count`` items, and return those items.
 
     Args:
-        start: starts the plan, if it runs as one job.
-        finished: gets the jobs that were run, if the items are for a later job.
+        start: a function that starts the plan, used if the plan runs as a single job.
+        finished: a list to which the jobs that ran are appended, if the items feed a later job.
     """
     stages = planned.plan.stages
     head = find_head(stages)
@@ -104,7 +105,8 @@ def take_first(
 
 
 class _Round(NamedTuple):
-    """Some pieces of a feed's input. ``source`` is None if they are from an earlier stage."""
+    """The chunks of a feed's input for one round. ``source`` is None for an earlier stage's
+    items."""
 
     feed: Feed
     pieces: tuple[Any, ...]
@@ -113,13 +115,18 @@ class _Round(NamedTuple):
 
 
 class _Preview:
-    """Computes the first items of stages; if a stage keeps origins, as (origin, item) pairs."""
+    """Lazily computes the first items of each stage.
+
+    The items of a stage that keeps origins are (origin, item) pairs.
+    """
 
     def __init__(
         self, runner: PipelineRunner, planned: Planned, options: Options, *, keeps_jobs: bool
     ) -> None:
         if options.skip is not None and options.skip.share is not None:
-            options = replace(options, on_bad_record=Skip(share=1.0))  # the whole input is unknown
+            # A limit on the fraction of bad records cannot be enforced, because a preview does not
+            # see the whole input.
+            options = replace(options, on_bad_record=Skip(share=1.0))
         self._runner = runner
         self._options = options
         self._sources = cast("Sequence[PipelineSource]", planned.sources)
@@ -127,29 +134,30 @@ class _Preview:
         self._stages = dict(enumerate(planned.plan.stages, 1))
         self._known: dict[int, list[Any]] = {number: [] for number in self._stages}
         self._wanted: dict[int, int] = {}
-        self._tallies: dict[tuple[int, int], tuple[str, Tally]] = {}  # by stage and round
+        self._tallies: dict[tuple[int, int], tuple[str, Tally]] = {}  # keyed by (stage, round)
         self._keeps_jobs = keeps_jobs
         self._jobs: dict[tuple[int, int], EarlierJob] = {}
         self._rest = {number: self._compute(number) for number in self._stages}
 
     def set_head(self, number: int, handle: PipelineHandle[Any]) -> None:
-        """Provide the items of a stage that runs as a whole."""
+        """Take the items of stage ``number`` from a job that has run that stage in full."""
         self._finish_round(number, 0, handle)
         self._rest[number] = handle.stream()
 
     def _finish_round(self, stage: int, index: int, handle: JobControl) -> None:
-        """Wait for a round. If it repeats an earlier one, it counts in place of that."""
+        """Wait for a round's job, and record its tally. A repeated round replaces the earlier
+        tally."""
         handle._hide_summary()
         self._tallies[stage, index] = handle.id, handle._take_over_left_out()
         if self._keeps_jobs:
             self._jobs[stage, index] = handle._as_earlier_job()
 
     def list_jobs(self) -> list[EarlierJob]:
-        """Return the rounds that count, stage by stage."""
+        """Return the latest job of each round, ordered by stage and round."""
         return [self._jobs[key] for key in sorted(self._jobs)]
 
     def warn_of_left_out(self, *, has_items: bool) -> None:
-        """Warn once for all rounds. The warning names the first job that has left something out."""
+        """Warn once about records skipped in any round, naming the first job that skipped some."""
         total = JobTally()
         job_id = ""
         for (stage, number), (id_, tally) in sorted(self._tallies.items()):
@@ -162,7 +170,8 @@ class _Preview:
             warn(text, subject=subject)
 
     def close(self) -> None:
-        """Drop the unfinished readers, so that the writer of a pipe does not wait for them."""
+        """Drop the unfinished readers, so that a process writing to an input pipe does not
+        block."""
         self._rest.clear()
 
     def first(self, number: int, count: int) -> list[Any]:
@@ -170,15 +179,20 @@ class _Preview:
         known = self._known[number]
         self._wanted[number] = count
         for item in islice(self._rest[number], max(0, count - len(known))):
-            known.append(item)  # at once, since the next round depends on how many are missing
+            # Append each item immediately, because the size of the next round depends on how many
+            # are still missing.
+            known.append(item)
         return known[:count]
 
     def _count_missing(self, number: int) -> int:
         return self._wanted[number] - len(self._known[number])
 
     def _compute(self, number: int) -> Iterator[Any]:
-        """Yield a stage's items. A round of plain steps ends when it has the missing ones, and is
-        repeated if more are wanted later. A round of calls is never repeated."""
+        """Yield a stage's items, running rounds as needed.
+
+        A round without calls stops as soon as it has the missing items, and is repeated if more are
+        requested later. A round with calls is never repeated.
+        """
         stage = self._stages[number]
         if stage.call is not None and stage.call.policy.dedupe:
             yield from self._call_once(number, stage.call)
@@ -199,7 +213,7 @@ class _Preview:
             self._options = _with_skips_left(self._options, JobTally(tally).skipped)
 
     def _call_once(self, number: int, call: CallItems) -> Iterator[Any]:
-        """Yield the items of a stage with ``dedupe``. A round calls only what none before has."""
+        """Yield the items of a stage with ``dedupe``. Each round makes calls only for new items."""
         from map_reduce.client.pipeline.planning.dedupe import call_once, take_answers
         from map_reduce.execution.pipeline import equal_items
 
@@ -266,7 +280,8 @@ class _Preview:
                 warn_of_named_partitions(data, feed, partial(self._is_copied, source))
                 feed, data = with_record_batches(*recognise_feed(self._runner.session, feed, data))
                 for pieces in _rounds(_pieces(data, stage.batch_size)):
-                    if isinstance(data, FileInput) and data.pipes:  # they were not sampled
+                    if isinstance(data, FileInput) and data.pipes:
+                        # Pipes were not sampled in advance, so report their detected format now.
                         self._report_guesses(pieces)
                     yield _Round(feed, pieces, source, collect_converters([data]))
 
@@ -278,8 +293,11 @@ class _Preview:
     def _read_earlier(
         self, number: int, earlier: int
     ) -> Iterator[tuple[int, list[Any], list[Any]]]:
-        """Yield the items of an earlier stage: as many as may be enough, and then ever more. Each
-        list comes after its position, and its origins if the stage keeps them."""
+        """Yield the items of an earlier stage in growing batches, as (offset, origins, items).
+
+        The first batch has the fewest items that might be enough. The list of origins is empty
+        unless the earlier stage keeps them.
+        """
         stage = self._stages[number]
         has_origins = self._stages[earlier].for_nodes().keeps_origins
         taken = 0
@@ -297,11 +315,14 @@ class _Preview:
         self, stage: PlannedStage, round_: _Round, limit: int | None
     ) -> PipelineHandle[Any]:
         feed, pieces, source, converters = round_
-        feed = feed if stage.call is None else stage.feeds[0]  # it knows the calls so far
+        # For a stage with calls, use the stage's own feed, whose policy counts the calls made so
+        # far.
+        feed = feed if stage.call is None else stage.feeds[0]
         stages: tuple[PlannedStage, ...] = ()
         options = self._options
         if stage.call is None:
-            options = replace(options, cache=False)  # its tasks end early
+            # Disable the cache, because these tasks stop before the end of their input.
+            options = replace(options, cache=False)
         else:
             output = StoreItems(with_origins=True)
             stages = (PlannedStage(f"input of {stage.name}", (Feed(StageInput()),), output),)
@@ -319,7 +340,8 @@ def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:
 
 
 def _guess_needed(stage: PlannedStage, missing: int) -> int:
-    """Return how many items of its input a stage needs at least, to give the missing ones."""
+    """Estimate the minimum number of input items that a stage needs to produce ``missing``
+    items."""
     for operation in stage.operations:
         if isinstance(operation, CallItems) and operation.policy.dedupe and operation.batch_size:
             return operation.batch_size
@@ -333,7 +355,7 @@ def _guess_needed(stage: PlannedStage, missing: int) -> int:
 
 
 def _after_calls(stage: PlannedStage, handle: PipelineHandle[Any]) -> PlannedStage:
-    """Wait for a round of calls, and return its stage with what is left of ``calls_max``."""
+    """Wait for a round of calls, and return the stage with those calls charged to ``calls_max``."""
     handle.wait()
     call, (feed,) = stage.call, stage.feeds
     assert call is not None
@@ -364,7 +386,7 @@ def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
 
 
 def _pieces(data: AnyInput, batch_size: int) -> Iterator[text_splits.TextBlock | Split]:
-    """Yield an input from its beginning, and read it only as far as it is taken."""
+    """Yield the chunks of an input in order, reading the input lazily."""
     if isinstance(data, ItemInput):
         yield from item_chunks(replace(data, length=None, multiple=batch_size), slots=1)
     elif isinstance(data, FileInput):

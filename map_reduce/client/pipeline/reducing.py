@@ -30,11 +30,11 @@ _SILENT_FOLDS: tuple[Callable[[Any, Any], Any], ...] = (
     lambda a, b: a or b,
     lambda a, b: a and b,
 )
-"""Functions of two values that raise no error for a key and a list."""
+"""Two-value functions that raise no error if they are mistakenly called with a key and a list."""
 
 
 def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps.Step:
-    """Return a step that gives one pair with the folded items, or none if there are no items.
+    """Return a step that yields one pair with the folded value, or nothing for an empty input.
 
     Raises:
         FunctionError: the function does not take two values.
@@ -67,10 +67,10 @@ def get_folded(handle: PipelineHandle[tuple[str, Any]], initial: tuple[Any, ...]
 
 
 def check_not_a_fold(function: Any) -> None:
-    """Warn if a function of ``reduce_by_key`` seems to be one of two values, as in Spark.
+    """Warn if a function for ``reduce_by_key`` appears to take two values, as in Spark.
 
     Raises:
-        FunctionError: it certainly is.
+        FunctionError: the function is certainly a function of two values.
     """
     advice = (
         "is called with a key and the list of its values, not with two values. Use one of "
@@ -91,7 +91,7 @@ def check_not_a_fold(function: Any) -> None:
 
 
 def _advise(function: Any) -> str:
-    """Return what to write instead of a function that cannot fold; "" if it can."""
+    """Return a hint if ``function`` is unsuitable for ``reduce``, or "" if it is suitable."""
     if function is sum:
         function = reducers.sum
     if isinstance(function, reducers.Reducer | Mapping):
@@ -115,5 +115,6 @@ def _advise(function: Any) -> str:
 def _find_signature(function: Callable[..., Any]) -> inspect.Signature | None:
     try:
         return inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some compiled functions have none
+    except (TypeError, ValueError):
+        # Some functions that are implemented in C have no signature.
         return None

@@ -4,9 +4,9 @@
 select, assign      a map
 drop, rename        a map
 with_column         a map that checks the rows, and a step with calls
-aggregate           a map to (key, values), a reduction, and a map to rows. Without a key, one
-                    more pair makes sure that the group exists
-sort                a sort by a key whose descending parts are mirrored
+aggregate           a map to (key, values), a reduction, and a map to rows. Without a key, an
+                    extra pair ensures that the single group exists
+sort                a sort by a key whose descending parts compare in reverse
 =================== ===========================================================================
 """
 
@@ -105,7 +105,8 @@ def with_column(
         size = check_count("batch_size", batch_size, 1)
         call = plan.CallItems(function, replace(policy, per_item=True), "flat_map", size, rule)
     last = as_rows(last, (*columns, ANY_COLUMN), open_source)
-    source: Any = columns  # a single name would give its type to the new column
+    # Always pass a tuple, because the new column would inherit the type of a single named column.
+    source: Any = columns
     last = _map(step, last, rows.DeclareColumn((name,), (source,)))
     return steps.ItemStep(step, last.place, (last,), call, is_part=True)
 
@@ -171,7 +172,7 @@ def aggregate(
 def sort(
     last: steps.Step, key: plan.ItemKey, directions: Sequence[Any], open_source: OpenSource
 ) -> steps.Step:
-    """Return the step of a sort with one direction for each part of the key."""
+    """Return a sort step that has a separate direction for each part of the key."""
     if not directions or any(one not in (True, False) for one in directions):
         raise ConfigError(
             "reverse must be True, False, or a list with one of these for each column, "
@@ -192,7 +193,11 @@ def sort(
 
 
 def _warn_of_group_by(group: steps.GroupStep, sources: Sequence[ValueSource]) -> None:
-    """Warn unless an aggregate shows that the groups are meant, by a function or a position."""
+    """Warn about ``group_by(...).aggregate(...)``, which aggregates all groups into one row.
+
+    An aggregate that uses a function or an index shows that this is intended, so there is no
+    warning.
+    """
     if all(isinstance(source, str) for source in sources):
         key = [*group.key] if isinstance(group.key, tuple) else group.key
         written = "function" if callable(key) else repr(key)
@@ -239,7 +244,7 @@ def _check_source(method: str, name: str, source: Any, takes_position: bool = Tr
 
 
 def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[ValueSource, ...]]:
-    """Return the name and the source of the key's column, or a tuple of each for several."""
+    """Return the name and source of the key column, or two tuples if there are several columns."""
     if by is None or (isinstance(by, list | tuple) and not by):
         return (), ()
     if isinstance(by, Mapping):
@@ -265,7 +270,7 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
 
 
 def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figure:
-    """Return an aggregate, and add its source to ``sources`` if no other aggregate has that."""
+    """Validate and return an aggregate. Append its source to ``sources``, if not already there."""
     source = None
     reducer = given
     if isinstance(given, tuple | list):

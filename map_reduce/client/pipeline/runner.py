@@ -47,17 +47,18 @@ if TYPE_CHECKING:
     from map_reduce.execution.pipeline.staging import Staging
 
 _USER_FIELDS = ("function", "key", "reduce", "combine")
-"""The fields of a plan's parts that hold functions of the user."""
+"""Names of the fields in a plan's operations and outputs that hold user functions."""
 
 
 class PipelineRunner:
     """Runs the pipelines of one ``ServerInterface``.
 
     Args:
-        keeper: is kept alive by every pipeline and handle, because it ends the node.
-        store: stores data as a dataset; see :class:`PipelineSource`.
-        on_start: called with the handle of each job.
-        release_at_end: releases data when the script ends.
+        keeper: an object that every pipeline and handle keeps alive, because its finalizer stops
+            the node.
+        store: a function that stores data as a dataset; see :class:`PipelineSource`.
+        on_start: a callback that receives the handle of each job.
+        release_at_end: a function that registers data to be released when the script exits.
     """
 
     def __init__(
@@ -78,7 +79,8 @@ class PipelineRunner:
         self._release_at_end = release_at_end
 
     def open_source(self, data: Any) -> PipelineSource:
-        """Return the data as a source. A dataset that it makes is released with it."""
+        """Wrap ``data`` in a source. Its datasets are released when the source is
+        garbage-collected."""
         if isinstance(data, Parquet):
             self.session.expect_tables()
         datasets: list[Dataset] = []
@@ -89,19 +91,21 @@ class PipelineRunner:
             return datasets[-1]
 
         source = PipelineSource(data, store_and_note, has_cluster=not self.session.is_embedded)
-        # The finalizer holds only the list. A reference to the source would keep that alive.
+        # The finalizer references only the list, because a reference to the source would keep the
+        # source alive.
         weakref.finalize(source, release_in_a_thread, datasets).atexit = False
         return source
 
     def start(
         self, planned: Planned, options: Options, name: str = "", staging: Staging | None = None
     ) -> PipelineHandle[Any]:
-        """Submit a plan. Raises as ``ServerInterface.startup``."""
+        """Submit a plan. Raises the same exceptions as ``ServerInterface.startup``."""
         self.session.check_usable()
         sources = cast("Sequence[PipelineSource]", planned.sources)
         names: dict[str, str] = {}
         with contextlib.ExitStack() as pins:
-            for source in sources:  # before they are waited for
+            # Pin the sources first, because describe() can wait for the jobs that produce them.
+            for source in sources:
                 _pin(source.stored, pins)
             skips = options.skip is not None
             for_cache = bool(options.cache)
@@ -132,8 +136,10 @@ class PipelineRunner:
             )
 
     def start_to_keep(self, planned: Planned, options: Options) -> PipelineHandle[Any]:
-        """Submit a plan whose items only this script uses, and that stay until it ends."""
-        if options.cache:  # the later steps are cached for each part, and would run again
+        """Submit a plan whose items are private to this script, and are kept until it exits."""
+        if options.cache:
+            # Later steps are cached per part. Dividing tasks by time would change the parts, so
+            # those steps would run again.
             options = replace(options, divide_by_time=False)
         handle = self.start(planned, replace(options, result_ttl_s=TTL_S_MAX))
         if options.cache:
@@ -143,18 +149,19 @@ class PipelineRunner:
         return handle
 
     def end_with_script(self, handle: PipelineHandle[Any]) -> None:
-        """Cancel and delete a job when this script ends, also on a cluster."""
+        """Cancel and delete a job when this script exits, even if the job runs on a cluster."""
         handle._outlives = False
         self._release_at_end(handle)
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
-        """Return sentences on what a run would take from the cache. Raises as :meth:`start`."""
+        """Describe what a run would reuse from the cache. Raises the same errors as
+        :meth:`start`."""
         if (source := find_unknown_source(planned)) is not None:
             return [f"only a run can tell what is reused, because it reads {source.name}"]
         return self.open_cache(planned, options).forecast(self.session.capacity()[0])
 
     def open_cache(self, planned: Planned, options: Options) -> PipelineCache:
-        """Return the cache as a run would see it. Raises as :meth:`start`."""
+        """Return the cache as a run would see it. Raises the same exceptions as :meth:`start`."""
         self.session.check_usable()
         plan = planned.plan
         sources = cast("Sequence[PipelineSource]", planned.sources)
@@ -188,17 +195,21 @@ class PipelineRunner:
         division: Division | None = None,
         call_columns: CallColumns = (),
     ) -> PipelineHandle[Any]:
-        """Submit a plan with described inputs. The ``stored`` ones are pinned until it ends."""
+        """Submit a plan with described inputs. ``stored`` inputs stay pinned until the job
+        finishes."""
         began_s = time.monotonic()
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         program.is_for_table = is_for_table
         division = division or Division(plan, shared_stages=0, begins_small=False, reason=None)
         program.shared_stages = division.shared_stages
-        # The cache keeps the items of a stage, an engine can lose its parts, and in inline mode
-        # the first error of an item has to reach the debugger.
+        # Do not write files early if the intermediate items are needed: the cache stores each
+        # stage's items, an engine can lose its output parts, and in inline mode an item's first
+        # error must reach the debugger.
         keeps_items = options.cache or self.session.uses_engine or self.session.inline
         program.saves_early = isinstance(plan.stages[-1].output, WriteFiles) and not keeps_items
-        if options.backups is None:  # a second attempt would call functions twice
+        if options.backups is None:
+            # Disable backup attempts by default, because they would call the user's functions
+            # twice.
             options = replace(options, backups=False)
         job = Job(program, program, None, name, options)
         stages = PipelineStages(
@@ -239,9 +250,11 @@ class PipelineRunner:
                 # The plan is pickled as a whole, so this error does not name the step.
                 _name_unpicklable_step(plan)
                 raise
-            # The job is submitted, so its inputs stay pinned. The handle lets them go.
+            # The job is submitted, so its inputs stay pinned until the handle unpins them.
             pins.pop_all()
-        if staging is not None:  # the copy for replay must not have the credentials of a store
+        if staging is not None:
+            # Rebuild the job without staging, because the copy kept for replay must not contain
+            # storage credentials.
             program = PipelineProgram(plan)
             job = Job(program, program, None, name, options)
         idle_watch = watch_idle_slots(self.session, options, slots, division.find_reason)
@@ -259,14 +272,17 @@ class PipelineRunner:
         return handle
 
     def attach(self, submitted: SubmittedJob, name: str) -> PipelineHandle[Any]:
-        """Return a handle for a pipeline that the cluster already has."""
+        """Return a handle for a pipeline that was already submitted to the cluster."""
         return PipelineHandle(
             self.session, submitted, name, show_progress=self.show_progress, keeper=self._keeper
         )
 
 
 def find_unknown_source(planned: Planned) -> SourceFacts | None:
-    """Return a source that only a run may read, since that can use it up, or wait for a job."""
+    """Return the first source of unknown size, or None.
+
+    Only a real run may read such a source, because reading can consume it or wait for a job.
+    """
     return next((source for source in planned.sources if source.size_bytes() == math.inf), None)
 
 
@@ -293,12 +309,12 @@ def _pin(data: StoredInput | None, pins: contextlib.ExitStack) -> None:
 
 
 def _with_quick_start(data: Any) -> Any:
-    """Let the first items of a list go singly, so that a stream soon has its first results."""
+    """Send a list's first items one by one, so that a stream yields its first results quickly."""
     return replace(data, begins_singly=True) if isinstance(data, ItemInput) else data
 
 
 def _in_whole_batches(plan: PipelinePlan, source: int, data: Any) -> Any:
-    """Let the splits of a list, or of whole files, end where the batches of its steps do."""
+    """Align the split boundaries of a list, or of whole files, with the batch size of its steps."""
     if isinstance(data, FileInput):
         feeds = (feed for stage in plan.stages for feed in stage.feeds if not feed.input.stage)
         sizes = (feed.batch_records for feed in feeds if feed.input.source == source)
@@ -314,7 +330,7 @@ def _in_whole_batches(plan: PipelinePlan, source: int, data: Any) -> Any:
 
 
 def _name_unpicklable_step(plan: PipelinePlan) -> None:
-    """Raise FunctionError for the first step whose function cannot be sent, if there is one."""
+    """Raise FunctionError for the first step whose function cannot be pickled, if any."""
     for part in list_parts(plan):
         for function in filter(callable, (getattr(part, name, None) for name in _USER_FIELDS)):
             check_picklable(function, f"the function of {part.label.text}")
@@ -323,8 +339,8 @@ def _name_unpicklable_step(plan: PipelinePlan) -> None:
 def release_in_a_thread(inputs: Sequence[StoredInput]) -> None:
     """Release stored inputs without waiting.
 
-    A finalizer calls this. Any thread can run the garbage collector, even one of the node's own,
-    which must not wait for the node.
+    This is called from a finalizer. The garbage collector can run in any thread, including the
+    node's own threads, which must not wait for the node.
     """
     for data in inputs:
         threading.Thread(target=data.release, name="map-reduce-release").start()

@@ -59,13 +59,16 @@ def staging_in(
     header: Header,
     job_continues: Callable[[], bool],
 ) -> Iterator[Staging | None]:
-    """Yield the place for the files of a run's tasks, or None if this process has to write them.
+    """Yield the staging area for the tasks' files, or None if the script must write the files
+    itself.
 
-    It is removed at the end. But a job that continues without this script keeps the place.
+    The staging area is removed on exit, unless the job keeps running without this script.
     """
     destination = locate_folder(folder)
     has_secret = is_address(destination) and redact_address(destination) != destination
-    if options.single_file or has_secret:  # the parts of tasks name the place
+    # A URL with credentials rules out staging, because the tasks' output parts would contain the
+    # location.
+    if options.single_file or has_secret:
         yield None
         return
     storage = Storage(options=encode_storage_options(storage_options))
@@ -78,7 +81,7 @@ def staging_in(
             continues = job_continues()
             raise
         except JobLostError as error:
-            # If the nodes were only out of reach, a later fetch needs the staged files.
+            # If the nodes were merely unreachable, a later fetch needs the staged files.
             continues = isinstance(error.__cause__, ClusterError) and job_continues()
             raise
         finally:
@@ -95,9 +98,10 @@ def save_parts(
     storage_options: Mapping[str, Any] | None = None,
     find_schema: Callable[[], Schema] = Schema,
 ) -> list[Any]:
-    """Fetch the files of the parts that have items, and return the paths or addresses in order.
+    """Fetch the files of all non-empty output parts, and return their paths or URLs in order.
 
-    Without any items there is one file, with the known columns. Raises as ``save.save_task_files``.
+    If there are no items, write a single file with the known columns. Raises the same exceptions as
+    ``save.save_task_files``.
     """
     parts = [*parts]
     filled = [part for part in parts if part.records]
@@ -128,11 +132,12 @@ def save_parts(
 def _open_files(
     parts: Sequence[OutputPart], destination: Destination, format: str, header: Header
 ) -> NewFiles:
-    """Return the files for these parts. Parts have spans if tasks were divided."""
+    """Return the ``NewFiles`` for saving these parts. Parts have spans if tasks were divided."""
     rule = JOB if parts[0].is_as_job else PIPELINE
     if parts[0].span is None:
         return NewFiles(destination, format, header, rule)
-    from map_reduce.client.results.file_layout import ArrangingDestination  # late: it imports csv
+    # Imported lazily, because it imports csv.
+    from map_reduce.client.results.file_layout import ArrangingDestination
 
     limits = partitions.written_limits(parts)
     joining = ArrangingDestination.for_divided_tasks(destination, format, limits)
@@ -150,7 +155,7 @@ def save_items(
     find_schema: Callable[[], Schema] = Schema,
     limits: FileLimits = NO_LIMITS,
 ) -> list[Any]:
-    """Write items that this process has, as one task would. Raises OutputError."""
+    """Write items from the script's process in the same way as a task. Raises OutputError."""
     items = iter(items)
     first = [*islice(items, 1)]
     kind = look_up_format(format).kind
@@ -200,7 +205,7 @@ def _write_partitions(
 
 
 def _add_partitions(files: NewFiles, output: BinaryIO, span: PartSpan | None = None) -> None:
-    """Cut the output of a task into its files."""
+    """Split a task's output into the files that it contains, and add them to ``files``."""
     for file in partitions.list_files(output):
         name = files.new_part(file.folder)
         partitions.copy_file(file, output, files.paths[name])

@@ -21,11 +21,11 @@ from map_reduce.writers.aligned import (
 )
 
 CELL_WIDTH_MIN = 24
-"""Cells are not shortened below this width, which holds any float or 64-bit integer."""
+"""Minimum width to which cells are truncated. It fits any float or 64-bit integer."""
 
 
 def show_items(items: Sequence[Any], count: int) -> None:
-    """Show ``count`` items, and say if there are more."""
+    """Print the first ``count`` items as a table, and indicate whether there are more."""
     headings, rows = split_into_columns(items[: count or 1])
     names = [*map(_format_cell, headings)]
     rows = rows[:count]
@@ -53,7 +53,8 @@ def _fit_terminal(columns: list[TableColumn], names: list[str]) -> list[str]:
     """
     # Before Python 3.11, a terminal of unknown size has 0 columns.
     width = shutil.get_terminal_size().columns or 80
-    del columns[width:]  # saves time if there are thousands
+    # At most ``width`` columns can fit. Dropping the rest now saves time if there are thousands.
+    del columns[width:]
     while sum(column.width + 2 for column in columns) - 2 > width:
         widest = max(columns, key=lambda column: column.width)
         if widest.width > CELL_WIDTH_MIN or len(columns) == 1:
@@ -77,12 +78,15 @@ def _format_cell(cell: Any) -> str:
 
 
 def _fit(text: str, width: int) -> str:
-    """Shorten a string to a width on the terminal, where some characters take two cells."""
+    """Truncate a string to a display width. Some characters occupy two terminal cells."""
     while text_width(text) > width:
         text = shortened(text, len(text) - 1)
     return text
 
 
 def _fits_numbers(cell: Any) -> bool:
-    """Numerals in a text stay on the left, which shows that their column has no type."""
+    """Return whether a cell can be part of a right-aligned numeric column.
+
+    Strings of digits stay left-aligned, which shows the user that the column is untyped.
+    """
     return cell is None or (isinstance(cell, Number) and not isinstance(cell, bool))

@@ -21,7 +21,7 @@ from map_reduce.util.schema import UNKNOWN, Column, Schema
 from map_reduce.util.user_warnings import no_warnings
 
 FILES_MAX = 8
-"""If this many files show no names, the others are not tried."""
+"""Maximum number of files to inspect for column names."""
 
 COMPARED_FILES_MAX = 64
 
@@ -41,19 +41,19 @@ _ARROW_TYPES = {
     "list": ("list", "large_list", "fixed_size_list", "map"),
     "dict": ("struct",),
 }
-"""For each class of values, the tests of ``pyarrow.types`` for the columns that give it."""
+"""Maps Python type names to the ``pyarrow.types`` predicates for columns with such values."""
 
 
 def read_schema(data: Any, *, with_types: bool) -> Schema:
-    """Return the columns of an input. Nothing is taken from an iterator or a pipe.
+    """Return the columns of an input, without consuming anything from an iterator or a pipe.
 
     Args:
-        with_types: whether the types are needed, for which files can be sampled.
+        with_types: whether to determine the column types too, which can require sampling files.
     """
     if isinstance(data, list | tuple):
         return _untyped(data[0]) if data and isinstance(data[0], Mapping) else UNKNOWN
     names = getattr(data, "column_names" if hasattr(type(data), "column_names") else "columns", ())
-    # In a class of the user, this attribute can be anything.
+    # In a user-defined class, this attribute can have any type.
     given = _untyped(names) if isinstance(names, Collection) else UNKNOWN
     if given and isinstance(data, Files) and not isinstance(data, Parquet):
         given = _untyped(dict.fromkeys([*given.names, *dict(data.partitions or ())]))
@@ -61,7 +61,8 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
         return given
     if not isinstance(data, Files):
         return _with_types_of(given, _read_frame(data)) if given else given
-    with no_warnings(), suppress(InputError, OSError):  # the job reads the files, and reports these
+    # Ignore errors and warnings here, because the job reports them when it reads the files.
+    with no_warnings(), suppress(InputError, OSError):
         files = describe_input(data, skip_unreadable=True)
         assert isinstance(files, FileInput)
         for path in files.paths[:FILES_MAX]:
@@ -72,7 +73,10 @@ def read_schema(data: Any, *, with_types: bool) -> Schema:
 
 
 def has_one_schema(data: Files[Any, Any]) -> bool:
-    """Whether all files are known to have the same columns and types. Many are not compared."""
+    """Return whether all files are known to have the same columns and types.
+
+    The result is False if there are too many files to compare.
+    """
     with no_warnings(), suppress(InputError, OSError):
         files = describe_input(data, skip_unreadable=True)
         assert isinstance(files, FileInput)
@@ -82,8 +86,11 @@ def has_one_schema(data: Files[Any, Any]) -> bool:
 
 
 def has_same_columns(data: Any) -> bool:
-    """Whether all rows of a table are known to have the same columns, and their types if the files
-    store them. Many files are not compared, nor are the members of archives."""
+    """Return whether all rows of a table are known to have the same columns.
+
+    If the files store column types, these must match too. The result is False if there are too many
+    files to compare, and for the members of archives.
+    """
     if not isinstance(data, Csv):
         return isinstance(data, Files) and has_one_schema(data)
     with no_warnings(), suppress(InputError, OSError):
@@ -96,7 +103,7 @@ def has_same_columns(data: Any) -> bool:
 
 
 def _read_header(files: FileInput, path: str) -> tuple[str, ...]:
-    """Return () for an archive."""
+    """Return the column names in a file's header, or () if the file is an archive."""
     with (
         open_input(path, files) as (_, whole, _),
         closing(read_text_streams(whole, BEGINNING_BYTES)) as texts,
@@ -110,7 +117,8 @@ def _untyped(names: Iterable[Any]) -> Schema:
 
 
 def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
-    """Return the wanted columns, with the types that they have in any spelling."""
+    """Return the ``wanted`` columns with their types from ``typed``, allowing for other
+    spellings."""
     known = typed.by_name
     found = (known.get(find_name(one.name, known), one) for one in wanted.columns)
     pairs = zip(found, wanted.names, strict=True)
@@ -118,7 +126,8 @@ def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
 
 
 def _with_partitions(found: Schema, files: FileInput) -> Schema:
-    """Add the columns that ``partitions=`` names. One that a Parquet file stores keeps its type."""
+    """Add the columns named in ``partitions=``. A column stored in a Parquet file keeps its
+    type."""
     columns = found.by_name
     for name, kind in files.format.rows.partitions or ():
         if name not in columns or not columns[name].arrow:
@@ -127,7 +136,7 @@ def _with_partitions(found: Schema, files: FileInput) -> Schema:
 
 
 def _read_frame(frame: Any) -> Schema:
-    """Return the columns of a table of pyarrow."""
+    """Return the columns of a pyarrow table, or ``UNKNOWN`` for any other object."""
     is_arrow = type(frame).__module__.startswith("pyarrow")
     return Schema(tuple(map(_from_arrow, frame.schema))) if is_arrow else UNKNOWN
 
@@ -167,7 +176,8 @@ def _read_table(file: Any, whole: Any) -> Schema:
 
     table = open_table(file, whole, ())
     stored = {field.name: _from_file(field) for field in table.schema}
-    columns = [stored.get(name) or Column(name, "int") for name in table.names]  # or a RangeIndex
+    # A column that is not stored in the file comes from a pandas RangeIndex.
+    columns = [stored.get(name) or Column(name, "int") for name in table.names]
     values = parse_partition_columns(whole.path, None, table.names, whole.format.rows.texts)
     for name, value in restore_types(values, whole.path, table.metadata).items():
         columns.append(Column(name, "" if value is None else type(value).__name__))
@@ -175,7 +185,7 @@ def _read_table(file: Any, whole: Any) -> Schema:
 
 
 def _from_file(field: Any) -> Column:
-    """Return a column with the class of the values that are read, and the type of the file."""
+    """Return a column with both the Python type of its values and the type stored in the file."""
     from map_reduce.writers.type_metadata import restored_type
 
     column = _from_arrow(field)

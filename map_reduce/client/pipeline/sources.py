@@ -27,14 +27,15 @@ from map_reduce.util.redaction import redact_links
 from map_reduce.util.schema import Schema
 
 ITEM_BYTES = 100
-"""A guess at the size of an item in a list."""
+"""Assumed size of a list item, in bytes."""
 
 NAME_CHARACTERS_MAX = 60
 
 
 @dataclass(frozen=True)
 class ReadOnce:
-    """Files for a pipeline that runs only once, so that a preview need not store a whole pipe."""
+    """Marks the input files of a pipeline that runs only once, so a preview need not store a
+    pipe."""
 
     files: Files
 
@@ -42,11 +43,12 @@ class ReadOnce:
 class PipelineSource:
     """One input of a pipeline.
 
-    An iterator or a pipe can be read only once. So the first run stores it as a dataset, which
-    later runs read. The items that a preview has taken from an iterator are kept until then.
+    An iterator or a pipe can be read only once, so the first run stores it as a dataset for later
+    runs. Until then, the items that a preview has consumed from an iterator are buffered.
 
     Args:
-        store: stores data in the cluster; if its second argument is true, for a job with a cache.
+        store: a function that stores data in the cluster. Its second argument says whether the
+            data is for a cached job.
     """
 
     unread: tuple[str, ...] = ()
@@ -59,7 +61,8 @@ class PipelineSource:
         data = data.files if self._is_read_once else data
         self.name = shortened(redact_links(_describe(data)), NAME_CHARACTERS_MAX)
         self.is_unordered = isinstance(data, JobHandle)
-        data = open_if_stream(data)  # after the name, which is that of the stream
+        # Open a stream only now, so that the name above describes the stream itself.
+        data = open_if_stream(data)
         self._data = data
         self._store = store
         self._lock = threading.RLock()
@@ -74,7 +77,7 @@ class PipelineSource:
             return describe_input(self._data, skip_unreadable, names)
 
     def size_bytes(self) -> float:
-        """Return its approximate size, without reading it; infinite if that is unknown."""
+        """Return the input's approximate size without reading it, or infinity if it is unknown."""
         data = self._data
         if isinstance(data, StoredInput) and data.is_dataset:
             return data.size_bytes
@@ -88,7 +91,10 @@ class PipelineSource:
         return math.inf if length is None else ITEM_BYTES * length
 
     def inferred_types(self) -> tuple[str, ...]:
-        """Return the argument that names its types, if they are inferred. A pipe loses nothing."""
+        """Return the argument that spells out the input's column types, if they are inferred.
+
+        No data from a pipe is lost.
+        """
         data = self._data
         if isinstance(data, Csv) and data._is_inferred:
             return list_inferred_types([with_types(None, self._find(skip_unreadable=True))])
@@ -96,41 +102,43 @@ class PipelineSource:
 
     @property
     def is_table(self) -> bool:
-        """Whether its items are rows of Parquet or CSV, as far as that is known without reading."""
+        """Whether the items are known to be Parquet or CSV rows, without reading the input."""
         data = self._data
         if isinstance(data, str | os.PathLike):
             return os.fsdecode(data).endswith(".parquet")
         return isinstance(data, Csv) or (isinstance(data, Parquet) and not data.batches)
 
     def describe_columns(self, feed: Feed) -> tuple[str, ...]:
-        """Return some lines on the columns that a feed reads (``planning/pruning.py``)."""
+        """Return lines for ``explain`` about the columns that a feed reads
+        (``planning/pruning.py``)."""
         return ()
 
     def schema(self, *, with_types: bool) -> Schema:
-        """Return the columns in its header, schema or first row."""
+        """Return the columns found in the input's header, schema or first row."""
         from map_reduce.client.pipeline.source_columns import read_schema
 
         return read_schema(self._data, with_types=with_types)
 
     def as_table(self, names: Sequence[str]) -> Any:
-        """Return its files as a table with columns of these names; None if nothing would change."""
+        """Return the files as a table input with the named columns, or None if nothing changes."""
         table = with_columns(self._data, names)
         return None if table is self._data else table
 
     @property
     def data(self) -> Any:
-        """The data as the user has given it, or the dataset that has taken its place."""
+        """The data that the user passed, or the dataset that has replaced it."""
         return self._data
 
     @property
     def stored(self) -> StoredInput | None:
-        """The data, if it is in the cluster. It has to be pinned while a job reads it."""
+        """The data if it is stored in the cluster, or None. It must be pinned while a job reads
+        it."""
         return self._data if isinstance(self._data, StoredInput) else None
 
     def describe(
         self, skip_unreadable: bool, names: dict[str, str], for_cache: bool = False
     ) -> AnyInput:
-        """Return all of the data as the input of a job. Raises as ``describe_input``."""
+        """Return the whole source as a job input. Raises the same errors as ``describe_input``."""
         with self._lock:
             self._check_not_lost()
             if self._rest is not None:
@@ -144,7 +152,7 @@ class PipelineSource:
             return _as_items(self.stored.as_source())
 
     def describe_beginning(self, skip_unreadable: bool) -> AnyInput:
-        """Return an input of which only the beginning may be read. An iterator stays one."""
+        """Return an input for reading only the first items. An iterator is not stored."""
         if self._is_read_once:
             return self._find(skip_unreadable)
         if self._rest is None:
@@ -163,7 +171,9 @@ class PipelineSource:
             raise
 
     def _keep_in_cluster(self, data: Any, for_cache: bool) -> None:
-        self._is_lost = True  # if this fails, some items are gone
+        # Set the flag first, because a failure while storing loses the items that were already
+        # consumed.
+        self._is_lost = True
         self._data = self._store(data, for_cache)
         self._taken = []
         self._rest = None
@@ -178,7 +188,7 @@ class PipelineSource:
 
 
 def _as_items(source: AnyInput) -> AnyInput:
-    """Number the results of a job, so that each pair has a place, as other items do."""
+    """Number a job's results, so that each pair has a position like any other item."""
     if not isinstance(source, RingInput):
         return source
     counts = (split.count if isinstance(split, PartItems) else 0 for split in source.splits)

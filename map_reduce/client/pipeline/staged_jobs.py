@@ -38,7 +38,7 @@ def submit_in_stages(
     loads: Mapping[Member, float],
     records_max: int | None = None,
 ) -> SubmittedJob:
-    """Submit a job as :func:`submit` does. ``records_max`` limits the records of each split."""
+    """Submit a job like :func:`submit`. ``records_max`` limits the number of records per split."""
     policy = job.call_policy
     assert policy is not None
     sent = job if job.options.seed is None else seeding.seed_job(job, sources)
@@ -75,7 +75,8 @@ def submit_in_stages(
         Stage("map", (StageInput(STORE_STAGE),), keeps_origins=True, calls=limits),
         Stage("reduce", (StageInput(CALL_STAGE),), is_map_only=False, samples=samples),
     )
-    # This reduce is only for replays. As a partial, it is no ready-made one that would wrap map.
+    # This reduce function is used only for replays. Wrapping it in a partial hides a built-in
+    # reducer, which would otherwise wrap the map function.
     staged = Job(program, partial(functions.reduce), None, job.name, job.options)
     hidden = PipelineStages(
         stages,
@@ -88,7 +89,8 @@ def submit_in_stages(
     try:
         return submit(session, staged, sources, slots, loads, hidden)
     except FunctionError:
-        pickle_functions(job)  # if one of these is the reason, this error names it
+        # If one of the user's functions is unpicklable, this raises an error that names it.
+        pickle_functions(job)
         raise
 
 
@@ -99,7 +101,10 @@ def _plan_cache(
     job_id: str,
     *stores: object,
 ) -> CachePlan:
-    """Only the results of the calls are cached: the other stages run none of the user's map."""
+    """Return the cache plan of a staged job.
+
+    Only call results are cached, because the other stages do not run the user's map function.
+    """
     lookup.note_run(lookup.look_up([]), job_id, [calls.code])
     tokens = {token for content in filter(None, split_input.contents) for token in content.tokens}
     change = calls.describe_change(lookup.store, lookup.job_name)

@@ -1,7 +1,7 @@
 """The steps of a pipeline as the user wrote them: a graph of immutable values.
 
-Each step refers to the steps whose items it takes. Steps are compared by identity: if two steps
-take the items of the same one, the pipeline branches there.
+Each step refers to its input steps. Steps are compared by identity: if two steps have the same
+input, the pipeline branches there.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from map_reduce.execution.pipeline.plan import ItemKey, ItemOperation, JoinKind
 from map_reduce.util.schema import Schema
 
 HELPER = "seeding"
-"""The name of the steps that ``planning/seed_paths.py`` adds. They have no numbers."""
+"""Name of the unnumbered helper steps that ``planning/seed_paths.py`` inserts."""
 
 DEDUPE = "dedupe"
-"""The name of those that ``planning/dedupe.py`` adds."""
+"""Name of the helper steps that ``planning/dedupe.py`` inserts."""
 
 _WithFunction = (
     plan.MapItems
@@ -31,38 +31,38 @@ _WithFunction = (
 
 
 class SourceFacts(Protocol):
-    """What the planner has to know of data that a pipeline reads."""
+    """The properties of a pipeline's input that the planner needs."""
 
     @property
     def name(self) -> str:
-        """A few words for people."""
+        """A short, human-readable description of the input."""
 
     @property
     def is_unordered(self) -> bool:
-        """Whether it is (key, value) pairs whose order depends on the cluster."""
+        """Whether the input consists of (key, value) pairs whose order depends on the cluster."""
 
     @property
     def is_table(self) -> bool:
-        """Whether its items are known to be rows of Parquet or CSV files."""
+        """Whether the input's items are known to be rows of Parquet or CSV files."""
 
     @property
     def unread(self) -> tuple[str, ...]:
-        """The columns that pruning has removed from it."""
+        """The columns that are not read, because column pruning has removed them."""
 
     def size_bytes(self) -> float:
-        """Return its approximate size; infinite if that is unknown."""
+        """Return the input's approximate size in bytes, or infinity if it is unknown."""
 
     def schema(self, *, with_types: bool) -> Schema:
-        """Return its columns, as far as they are known. Types can cost a sample."""
+        """Return the input's known columns. Determining their types can require sampling."""
 
 
 class _Numbered(msgspec.Struct, frozen=True, eq=False, kw_only=True):
-    """The fields that all steps get by name.
+    """The keyword-only fields that all steps have.
 
     Attributes:
-        is_part: whether it continues the step before it, whose number it then shares. The user has
-            written one call for both.
-        variables: those that its functions read (``changed_variables.py``).
+        is_part: whether this step and the preceding one come from the same method call. They then
+            share a step number.
+        variables: the variables that the step's functions read (``changed_variables.py``).
     """
 
     is_part: bool = False
@@ -70,7 +70,12 @@ class _Numbered(msgspec.Struct, frozen=True, eq=False, kw_only=True):
 
 
 class Step(_Numbered, frozen=True, eq=False):
-    """A step. ``name`` is such as "filter(is_paid)", and ``place`` such as "job.py:12"."""
+    """A node in a pipeline's graph.
+
+    Attributes:
+        name: the display name, such as "filter(is_paid)".
+        place: the source location of the call, such as "job.py:12".
+    """
 
     name: str
     place: str
@@ -83,12 +88,12 @@ class Step(_Numbered, frozen=True, eq=False):
 
     @property
     def function(self) -> Any:
-        """The function that its operation calls, or None."""
+        """The function that the step's operation calls, or None."""
         return get_function(self.item_operation)
 
     @property
     def is_filter(self) -> bool:
-        """Whether it is a ``filter``, with or without managed calls."""
+        """Whether this is a ``filter`` step, with or without managed calls."""
         operation = self.item_operation
         if isinstance(operation, plan.CallItems):
             return operation.method == "filter"
@@ -96,13 +101,13 @@ class Step(_Numbered, frozen=True, eq=False):
 
     @property
     def called_columns(self) -> ItemKey:
-        """The columns that the function of a ``with_column`` gets; None for other steps."""
+        """The columns that a ``with_column`` step passes to its function; None for other steps."""
         operation = self.item_operation
         return operation.columns if isinstance(operation, plan.CallItems) else None
 
     @property
     def item_key(self) -> ItemKey:
-        """The key by which it groups, counts, deduplicates or sorts; None for other steps."""
+        """The key of a group, count, distinct or sort step; None for other steps."""
         if isinstance(self, GroupStep | CountStep | DistinctStep | SortStep):
             return self.key
         return None
@@ -114,37 +119,42 @@ class Step(_Numbered, frozen=True, eq=False):
 
     @property
     def keys_and_reducers(self) -> tuple[Any, ...]:
-        """Its key, its pair of join keys, its reducer and its combiner; None for each it lacks."""
+        """The step's key, pair of join keys, reducer and combiner. Each is None if absent."""
         if isinstance(self, ReduceStep):
             return None, None, self.reduce, self.combine
         return self.item_key, self.keys if isinstance(self, JoinStep) else None, None, None
 
 
 class ReadStep(Step, frozen=True, eq=False):
-    """``replaces``: how many steps have run earlier to make its items; they keep their numbers."""
+    """A step that reads one or more sources.
+
+    Attributes:
+        replaces: the number of steps that an earlier job ran to produce these items. Those steps
+            keep their numbers.
+    """
 
     sources: tuple[SourceFacts, ...]
     replaces: int = 0
 
 
 class ItemStep(Step, frozen=True, eq=False):
-    """A step that takes items one after another, and keeps their order."""
+    """A step that processes items one by one, and preserves their order."""
 
     operation: ItemOperation
 
 
 class SampleStep(ItemStep, frozen=True, eq=False):
-    """``has_seed``: whether the user has given the seed of its operation."""
+    """A ``sample`` step. ``has_seed`` is true if the user specified the seed."""
 
     has_seed: bool
 
 
 class ConcatStep(Step, frozen=True, eq=False):
-    """Gives the items of its first input, and then those of its second."""
+    """A step that yields the items of its first input, followed by the items of its second."""
 
 
 class RebalanceStep(Step, frozen=True, eq=False):
-    """Stores its items, so that the next steps are divided into tasks anew."""
+    """A step that stores its items, so that the following steps are split into new tasks."""
 
 
 class LimitStep(Step, frozen=True, eq=False):
@@ -152,7 +162,10 @@ class LimitStep(Step, frozen=True, eq=False):
 
 
 class PersistStep(Step, frozen=True, eq=False):
-    """``persisted`` has its items. The planner never gets this step: see ``upstream_runs.py``."""
+    """A ``persist`` step, whose items are held by ``persisted``.
+
+    ``upstream_runs.py`` replaces this step before the planner sees it.
+    """
 
     persisted: Any
 
@@ -180,12 +193,12 @@ class SortStep(Step, frozen=True, eq=False):
 
 
 class JoinStep(Step, frozen=True, eq=False):
-    """Pairs the items of its two inputs whose keys are equal."""
+    """A step that pairs the items of two inputs by equal keys."""
 
     keys: tuple[ItemKey, ItemKey]
     how: JoinKind
     blank_sides: tuple[Step | None, Step | None] = (None, None)
-    """The inputs, as the user has written them, whose columns a merge needs if they are missing."""
+    """The original input steps whose columns a merge fills with None if that side has no match."""
 
 
 def get_function(operation: ItemOperation | None) -> Any:
@@ -201,9 +214,10 @@ def list_sources(ordered: list[Step]) -> list[SourceFacts]:
 
 
 def in_running_order(last: Step) -> list[Step]:
-    """Return a step and all that it depends on, each once, and each after its inputs."""
+    """Return ``last`` and all steps that it depends on, in topological order."""
     ordered: dict[Step, None] = {}
-    unfinished = [last]  # without recursion: a loop can add thousands of steps
+    # Use an explicit stack instead of recursion, because a loop can add thousands of steps.
+    unfinished = [last]
     while unfinished:
         step = unfinished[-1]
         if missing := [earlier for earlier in step.inputs if earlier not in ordered]:

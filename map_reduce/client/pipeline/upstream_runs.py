@@ -1,8 +1,8 @@
-"""Runs the parts of a pipeline that come before its job, and lets the job read their items.
+"""Runs the upstream parts of a pipeline as separate jobs, whose items the main job then reads.
 
-These are the steps before a ``persist``, and those before a ``limit`` that needs only the beginning
-of its input. A single job would have to split the whole input, so ``take`` fetches these items
-instead. The planner handles all other limits.
+These parts are the steps before a ``persist``, and the steps before a ``limit`` that needs only the
+beginning of its input. For such a limit, a single job would have to split the whole input, so
+``take`` fetches the items instead. The planner handles all other limits.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from map_reduce.util.schema import UNKNOWN, Schema
 
 
 class StepItems:
-    """The items of a step that has run. The runner reads them as it does a ``PipelineSource``."""
+    """The items of a step that has already run. The runner reads them like a ``PipelineSource``."""
 
     is_unordered = False
     is_table = False
@@ -57,28 +57,33 @@ class StepItems:
 
 
 class Persisted:
-    """The job that has the items of a ``persist``. It is released when no pipeline can use it.
+    """Holds the job that stores a ``persist`` step's items, and releases it when garbage-collected.
 
     Attributes:
-        of_rows: the same ``persist`` of rows in place of lines, once a step has named a column.
+        of_rows: a variant of the ``persist`` step that stores rows instead of lines. It is created
+            when a later step refers to a column by name.
     """
 
     def __init__(self) -> None:
         self.of_rows: steps.PersistStep | None = None
         self._lock = threading.Lock()
-        self._handles: list[PipelineHandle[Any]] = []  # one, or none
+        # The list holds at most one handle.
+        self._handles: list[PipelineHandle[Any]] = []
         weakref.finalize(self, release_in_a_thread, self._handles).atexit = False
 
     @property
     def handle(self) -> PipelineHandle[Any] | None:
-        """The job, if it has succeeded and was not released."""
+        """The job's handle if the job has succeeded and has not been released, or None."""
         return next(iter(self._handles), None)
 
     def run_once(
         self, start: Callable[[], PipelineHandle[Any]], finished: list[EarlierJob]
     ) -> PipelineHandle[Any]:
-        """Return the job. If there is none, start it, wait, and add it to ``finished``. Other
-        threads then wait too."""
+        """Return the job's handle, running the job first if necessary.
+
+        A job that had to run is appended to ``finished``. Concurrent callers block until it is
+        done.
+        """
         with self._lock:
             if not self._handles:
                 handle = start()
@@ -102,11 +107,11 @@ class Persisted:
 def with_earlier_runs(
     last: steps.Step, get_items: Callable[[Any], list[Any] | PipelineHandle[Any] | None]
 ) -> steps.Step:
-    """Return a step with the same items as ``last``, which reads those of the earlier runs.
+    """Return a step equivalent to ``last``, in which upstream runs are replaced by their items.
 
     Args:
         get_items: returns the items of a ``persist`` or a ``limit``. If it returns None, the step
-            stays in the job, as ``explain`` shows it.
+            remains part of the job, which is how ``explain`` shows it.
     """
     ordered = steps.in_running_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
@@ -135,7 +140,7 @@ def with_earlier_runs(
 
 
 def runs_earlier(step: steps.Step, consumers: Counter[steps.Step]) -> bool:
-    """Whether the steps before this one are a job of their own."""
+    """Return whether the steps before ``step`` run as a separate job."""
     if not isinstance(step, steps.LimitStep):
         return isinstance(step, steps.PersistStep)
     if not step.count:
