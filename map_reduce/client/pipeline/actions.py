@@ -100,8 +100,8 @@ class Actions(Generic[T_co]):
 
             # A lookup of an unset _step also ends up here, and must not recurse.
             is_grouped = name != "_step" and isinstance(self._step, steps.GroupStep)
-            advice = advise_on_method(name, is_grouped=is_grouped)
-            raise AttributeError(f"'Pipeline' object has no attribute {name!r}{advice}")
+            hint = advise_on_method(name, is_grouped=is_grouped)
+            raise AttributeError(f"'Pipeline' object has no attribute {name!r}{hint}")
 
     def collect(self) -> list[T_co]:
         """Run the pipeline, and return all items.

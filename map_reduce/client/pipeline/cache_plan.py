@@ -207,10 +207,10 @@ class PipelineCache:
             share = sum(bool(split and split.ranges) for split in splits) / max(1, len(splits))
             for operation in self._plan.stages[feed.stage - 1].feeds[feed.input].operations:
                 shares[operation.label.text] = max(share, shares.get(operation.label.text, 0.0))
-        of_steps = {text: share for text, share in shares.items() if text.startswith("step ")}
+        step_shares = {text: share for text, share in shares.items() if text.startswith("step ")}
         # This lineage also includes the stages for which only the manifest is stored.
         known = Lineage(self._plan, self._codes, sources, self._store, self._skip)
-        return of_steps, len(known.reused) / max(1, len(known.stages))
+        return step_shares, len(known.reused) / max(1, len(known.stages))
 
     def _list_unanswered(self, use: CacheUse) -> Iterator[CachedFeed]:
         """Yield the feeds that have an uncached split, and the call feeds with no cached

@@ -61,7 +61,7 @@ def note_variables(arguments: Any) -> tuple[Variable, ...]:
         for variable in _list_variables(function):
             if variable.first_mark is not None and variable.identity not in found:
                 found[variable.identity] = variable
-                functions += (one for one in variable.values() if type(one) is FunctionType)
+                functions += (value for value in variable.values() if type(value) is FunctionType)
     return tuple(found.values())
 
 
@@ -101,14 +101,15 @@ def _list_variables(function: FunctionType) -> Iterator[Variable]:
 def warn_of_changed_variables(last: steps.Step) -> None:
     """Warn if a variable that ``last`` or an earlier step reads has changed since the step was
     added."""
-    uses = [(step, one) for step in steps.in_running_order(last) for one in step.variables]
+    uses = [(step, used) for step in steps.in_running_order(last) for used in step.variables]
     first_marks = defaultdict(set)
     for _, variable in uses:
         first_marks[variable.identity].add(variable.first_mark)
     for step, variable in uses:
-        is_doubtful = not variable.has_run or len(first_marks[variable.identity]) > 1
-        variable.has_run, name = True, variable.name
-        if not is_doubtful or variable.mark() in (variable.first_mark, None):
+        is_suspect = not variable.has_run or len(first_marks[variable.identity]) > 1
+        variable.has_run = True
+        name = variable.name
+        if not is_suspect or variable.mark() in (variable.first_mark, None):
             continue
         if name not in bytecode.find_rebound_names(variable.function.__code__):
             warn(

@@ -27,7 +27,7 @@ def recognise_feed(session: Session, feed: Feed, data: AnyInput) -> tuple[Feed, 
     A built-in map is adapted only if at most filters precede it, because a sample of the source
     says nothing about items that an earlier step has changed.
     """
-    feed = replace(feed, operations=tuple(_with_folder(one, data) for one in feed.operations))
+    feed = replace(feed, operations=tuple(_with_folder(op, data) for op in feed.operations))
     steps = feed.operations
     index = next((at for at, step in enumerate(steps) if _can_change_items(step)), None)
     if index is None or not isinstance(step := steps[index], ApplyReadyMade):

@@ -98,21 +98,26 @@ def estimate_calls(runner: PipelineRunner, planned: Planned, options: Options) -
         if (call := stage.call) is None:
             continue
         name = call.label.text.rpartition(") at ")[0].partition("(")[2]
-        if missing := [one.name for n, one in found.items() if n in needs[number] and one.calls]:
+        if missing := [
+            earlier.name for n, earlier in found.items() if n in needs[number] and earlier.calls
+        ]:
             found[number] = StepEstimate(name, depends_on=tuple(missing))
             continue
         output = plan.CountCalls(call.has_batches)
         dry = _plan_dry_run(runner, planned, needs[number], output)
         handle = runner.start(dry, options, f"estimate for {stage.name}")
         try:
-            calls, progress, counters = handle.count(), handle.progress.stages, handle.counters
+            calls = handle.count()
+            progress = handle.progress.stages
+            counters = handle.counters
         finally:
             handle.release()
         items = counters.get(ITEMS, 0)
         different = None
         cached = items - counters.get(MISSING_ITEMS, 0)
         if isinstance(call, plan.CallOnce):
-            items, different = progress[call.stage - 1].items, items
+            different = items
+            items = progress[call.stage - 1].items
         duration_s = calls / call.policy.rate_per_s if call.policy.rate_per_s else None
         found[number] = StepEstimate(
             name, items, different, cached, calls, duration_s, is_limited=number in limited

@@ -135,8 +135,8 @@ def _describe_operation(operation: plan.ItemOperation) -> str:
     limits += [f"{count_calls(policy.retry.attempts)} for an item"] if policy.retry else []
     limits += [] if policy.calls_max is None else [f"{count_calls(policy.calls_max)} in all"]
     once = ", once for equal items" if policy.dedupe else ""
-    most = f", with at most {' and '.join(limits)}" if limits else ""
-    return f"{_name(operation)}{once}{most}"
+    limit_text = f", with at most {' and '.join(limits)}" if limits else ""
+    return f"{_name(operation)}{once}{limit_text}"
 
 
 def _name(part: plan.ItemOperation | plan.StageOutput) -> str:

@@ -169,8 +169,8 @@ class PipelineHandle(JobControl, Generic[T]):
                 status = self._await_success(start_s, timeout_s)
         saved_as = "" if status is None else saved_format(status)
         if status is not None and saved_as:
-            asked = format if format == saved_as else as_item_format(format)
-            self._reader.check_files_match(status, asked, by_key=False)
+            requested = format if format == saved_as else as_item_format(format)
+            self._reader.check_files_match(status, requested, by_key=False)
             written = partition_names(status.parts)
             if options.partition_by not in ((), written):
                 raise ConfigError(

@@ -122,7 +122,7 @@ _NAMES = {
     },
 }
 
-ADVICE = {name: advice for names, advice in _NAMES.items() for name in names.split()}
+ADVICE = {name: hint for names, hint in _NAMES.items() for name in names.split()}
 """Maps method names from other libraries to the equivalent pipeline code."""
 
 _PER_GROUP_NAMES = ("first", "head", "nlargest", "nsmallest", "unique", "value_counts", "describe")
@@ -142,7 +142,7 @@ _SERVER_NAMES = {
     "textFile read_text": 'server.read("data.txt")',
 }
 
-SERVER_ADVICE = {name: advice for names, advice in _SERVER_NAMES.items() for name in names.split()}
+SERVER_ADVICE = {name: hint for names, hint in _SERVER_NAMES.items() for name in names.split()}
 """Maps method names of pools, executors and Spark contexts to the equivalent ``server`` code."""
 
 

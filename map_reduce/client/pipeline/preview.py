@@ -164,7 +164,12 @@ class _Preview:
             total.add("map", (stage, number), replace(tally, warnings=()))
             job_id = job_id or (id_ if total.skipped else "")
         losses = {tally.total_loss for _, tally in self._tallies.values()}
-        loss = "" if has_items else losses.pop() if len(losses) == 1 else "items"
+        if has_items:
+            loss = ""
+        elif len(losses) == 1:
+            loss = losses.pop()
+        else:
+            loss = "items"
         tally = replace(total.shown(), total_loss=loss)
         for subject, text in list_warnings(job_id, tally, self._runner.session.flags):
             warn(text, subject=subject)
@@ -198,16 +203,16 @@ class _Preview:
             yield from self._call_once(number, stage.call)
             return
         for index, round_ in enumerate(self._list_rounds(number)):
-            given = 0
+            yielded = 0
             while True:
-                limit = None if stage.call else given + self._count_missing(number)
+                limit = None if stage.call else yielded + self._count_missing(number)
                 handle = self._submit(stage, round_, limit)
                 self._finish_round(number, index, handle)
                 if stage.call is not None:
                     stage = _after_calls(stage, handle)
                 items = _first_items(handle, limit)
-                yield from items[given:]
-                if (given := len(items)) != limit:
+                yield from items[yielded:]
+                if (yielded := len(items)) != limit:
                     break
             _, tally = self._tallies[number, index]
             self._options = _with_skips_left(self._options, JobTally(tally).skipped)
@@ -224,35 +229,36 @@ class _Preview:
         take = equal_items.TakeAnswer(once.step_method)
         calling = replace(stage, feeds=(feed,), output=StoreItems())
         digester = equal_items.make_digester(call.columns)
-        answers: dict[str, bytes | None] = {}
+        call_results: dict[str, bytes | None] = {}
         for taken, origins, items in self._read_earlier(number, feed.input.stage):
             origins = origins or [("", "", taken + at) for at in range(len(items))]
             digests = [*map(digester, items)]
-            questions = []
+            requests = []
             repeated = []
             for digest, origin, item in zip(digests, origins, items, strict=True):
-                if digest in answers:
+                if digest in call_results:
                     repeated.append((digest, origin, item))
                 else:
-                    answers[digest] = None
+                    call_results[digest] = None
                     first = equal_items.Occurrence(0, digest, origin, item)
-                    questions.append(equal_items.make_question(first))
-            if questions:
-                places, records = map(list, zip(*questions, strict=True))
+                    requests.append(equal_items.make_question(first))
+            if requests:
+                request_origins, records = map(list, zip(*requests, strict=True))
                 if size:
                     batches = (records[at : at + size] for at in range(0, len(records), size))
-                    places = []
+                    request_origins = []
                     records = [*map(equal_items.join_questions, batches)]
-                split = _as_split(taken, places, records)
+                split = _as_split(taken, request_origins, records)
                 handle = self._submit(calling, _Round(feed, (split,)), None)
                 self._finish_round(number, 2 * taken, handle)
                 calling = _after_calls(calling, handle)
-                for answered in _first_items(handle, None):
-                    answers.update(equal_items.split_answers(answered) if size else [answered])
+                for response in _first_items(handle, None):
+                    call_results.update(equal_items.split_answers(response) if size else [response])
                 _, tally = self._tallies[number, 2 * taken]
                 self._options = _with_skips_left(self._options, JobTally(tally).skipped)
-            if failed := [one for one in repeated if answers[one[0]] is None]:
-                # A job makes bad records of them, so that they count and can be listed.
+            if failed := [entry for entry in repeated if call_results[entry[0]] is None]:
+                # Run a job that turns the duplicates of failed items into bad records, so that
+                # they are counted and can be listed.
                 records = [equal_items.with_answer(item, None) for _, _, item in failed]
                 split = _as_split(taken, [origin for _, origin, _ in failed], records)
                 copies = Feed(feed.input, (take_answers(once),))
@@ -264,9 +270,9 @@ class _Preview:
                 handle.release()
             keeps_origins = stage.for_nodes().keeps_origins
             for digest, origin, item in zip(digests, origins, items, strict=True):
-                if (answer := answers[digest]) is not None or stage.has_default:
-                    results = take(equal_items.with_answer(item, answer), call.rule, answer is None)
-                    yield from ((origin, one) if keeps_origins else one for one in results)
+                if (result := call_results[digest]) is not None or stage.has_default:
+                    outputs = take(equal_items.with_answer(item, result), call.rule, result is None)
+                    yield from ((origin, output) if keeps_origins else output for output in outputs)
 
     def _list_rounds(self, number: int) -> Iterator[_Round]:
         stage = self._stages[number]
@@ -380,8 +386,8 @@ def _with_skips_left(options: Options, skipped: int) -> Options:
 
 def _rounds(pieces: Iterator[Any]) -> Iterator[tuple[Any, ...]]:
     count = 1
-    while some := tuple(islice(pieces, count)):
-        yield some
+    while chunks := tuple(islice(pieces, count)):
+        yield chunks
         count = min(ROUND_GROWTH * count, PIECES_MAX)
 
 

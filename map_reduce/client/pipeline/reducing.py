@@ -41,9 +41,9 @@ def add_fold(last: steps.Step, function: Any, initial: tuple[Any, ...]) -> steps
     """
     name = name_call("reduce", function)
     place = find_user_line()
-    if advice := _advise(function):
+    if hint := _advise(function):
         raise FunctionError(
-            f"{name} needs a function of two values, such as lambda a, b: a + b. {advice}"
+            f"{name} needs a function of two values, such as lambda a, b: a + b. {hint}"
         )
     pairs = steps.ItemStep(name, place, (last,), plan.MapItems(folding.with_one_key))
     whole, part = (partial(folding.fold, function, first) for first in (initial, ()))
@@ -72,20 +72,20 @@ def check_not_a_fold(function: Any) -> None:
     Raises:
         FunctionError: the function is certainly a function of two values.
     """
-    advice = (
+    hint = (
         "is called with a key and the list of its values, not with two values. Use one of "
         "map_reduce.reducers, or write lambda key, values: functools.reduce(function, values)"
     )
     name = name_call("reduce_by_key", function)
     if getattr(function, "__module__", "") == "_operator" and function.__name__ != "call":
-        raise FunctionError(f"the function of {name} {advice}")
+        raise FunctionError(f"the function of {name} {hint}")
     if (
         inspect.isfunction(function)
         and names_two_values(function.__code__)
         and any(is_same_function(function.__code__, fold.__code__) for fold in _SILENT_FOLDS)
     ):
         warn(
-            f"the function of {name} {advice}. If the function is correct, name its arguments key "
+            f"the function of {name} {hint}. If the function is correct, name its arguments key "
             "and values to silence this warning"
         )
 

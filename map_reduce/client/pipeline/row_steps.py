@@ -73,8 +73,10 @@ def assign(last: steps.Step, columns: Mapping[str, Any], open_source: OpenSource
     if not columns:
         raise ConfigError("assign needs at least one column, as in assign(c=function)")
     names = tuple(columns)
-    sources = tuple(_check_source("assign", *one, takes_position=False) for one in columns.items())
-    read = tuple(source for at, source in enumerate(sources) if source not in names[:at])
+    sources = tuple(
+        _check_source("assign", *column, takes_position=False) for column in columns.items()
+    )
+    read = tuple(source for index, source in enumerate(sources) if source not in names[:index])
     last = as_rows(last, (*read, ANY_COLUMN), open_source)
     return _map(name_call("assign", names), last, rows.AssignColumns(names, sources))
 
@@ -151,7 +153,7 @@ def aggregate(
         )
     _check_unique("aggregate", (*_as_tuple(key_names), *given))
     sources: list[ValueSource] = []
-    aggregates = tuple(_check_aggregate(name, one, sources) for name, one in given.items())
+    aggregates = tuple(_check_aggregate(name, spec, sources) for name, spec in given.items())
     if isinstance(last, steps.GroupStep) and key == ():
         _warn_of_group_by(last, sources)
 
@@ -186,9 +188,9 @@ def sort(
             f"{name} needs one direction for each column, but reverse is {shown(directions)}"
         )
     last = as_rows(last, key, open_source)
-    turned = tuple(bool(one) != reverse for one in directions)
-    if any(turned) or (not has_columns and len(directions) > 1):
-        key = rows.DirectedKey(key, turned)
+    inverted = tuple(bool(direction) != reverse for direction in directions)
+    if any(inverted) or (not has_columns and len(directions) > 1):
+        key = rows.DirectedKey(key, inverted)
     return steps.SortStep(name, find_user_line(), (last,), key, reverse)
 
 
@@ -266,7 +268,10 @@ def _check_by(by: Any) -> tuple[str | tuple[str, ...], ValueSource | tuple[Value
     key = check_key("aggregate", by)
     if not isinstance(key, tuple):
         return key if isinstance(key, str) else "key", key
-    return tuple(one if isinstance(one, str) else f"key_{at}" for at, one in enumerate(key)), key
+    names = tuple(
+        part if isinstance(part, str) else f"key_{index}" for index, part in enumerate(key)
+    )
+    return names, key
 
 
 def _check_aggregate(name: str, given: Any, sources: list[ValueSource]) -> Figure:

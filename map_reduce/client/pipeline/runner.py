@@ -86,11 +86,11 @@ class PipelineRunner:
         datasets: list[Dataset] = []
         store = self._store
 
-        def store_and_note(items: Any, for_cache: bool) -> Dataset:
+        def store_and_track(items: Any, for_cache: bool) -> Dataset:
             datasets.append(store(items, for_cache))
             return datasets[-1]
 
-        source = PipelineSource(data, store_and_note, has_cluster=not self.session.is_embedded)
+        source = PipelineSource(data, store_and_track, has_cluster=not self.session.is_embedded)
         # The finalizer references only the list, because a reference to the source would keep the
         # source alive.
         weakref.finalize(source, release_in_a_thread, datasets).atexit = False

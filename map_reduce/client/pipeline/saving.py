@@ -72,11 +72,11 @@ def staging_in(
         yield None
         return
     storage = Storage(options=encode_storage_options(storage_options))
-    with open_staging(destination, storage, options.mode) as made:
-        staging = Staging(made, storage, to_other_header(header), host_name())
+    with open_staging(destination, storage, options.mode) as location:
+        staging = Staging(location, storage, to_other_header(header), host_name())
         continues = False
         try:
-            yield staging if made else None
+            yield staging if location else None
         except (KeyboardInterrupt, SystemExit, NoNodeError, Unreachable):
             continues = job_continues()
             raise
@@ -86,7 +86,7 @@ def staging_in(
             raise
         finally:
             if not continues:
-                remove_staging(made, storage)
+                remove_staging(location, storage)
 
 
 def save_parts(

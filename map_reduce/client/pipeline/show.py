@@ -31,18 +31,23 @@ def show_items(items: Sequence[Any], count: int) -> None:
     rows = rows[:count]
     texts = [[*map(_format_cell, row)] for row in rows]
     columns = [*map(TableColumn, names)]
-    for at, column in enumerate(columns):
-        column.fit([row[at] for row in texts], all(_fits_numbers(row[at]) for row in rows))
+    for index, column in enumerate(columns):
+        column.fit([row[index] for row in texts], all(_fits_numbers(row[index]) for row in rows))
     display = get_notebook_display()
     is_terminal = display is None and hasattr(sys.stdout, "isatty") and sys.stdout.isatty()
     omitted = _fit_terminal(columns, names) if is_terminal else []
-    note = "… and more" if len(items) > count else "" if items else "no rows"
+    if len(items) > count:
+        footer = "… and more"
+    elif items:
+        footer = ""
+    else:
+        footer = "no rows"
     lines = [_join_cells(columns, row) for row in (names, *texts)] if items else []
-    text = "\n".join([*lines, *omitted, note] if note else lines + omitted)
+    text = "\n".join([*lines, *omitted, footer] if footer else lines + omitted)
     if display is None:
         print(text)
     else:
-        html = table_html(names, texts) + (note and f"<div>{note}</div>")
+        html = table_html(names, texts) + (footer and f"<div>{footer}</div>")
         display({"text/html": html, "text/plain": text}, raw=True)
 
 

@@ -120,7 +120,7 @@ def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
     """Return the ``wanted`` columns with their types from ``typed``, allowing for other
     spellings."""
     known = typed.by_name
-    found = (known.get(find_name(one.name, known), one) for one in wanted.columns)
+    found = (known.get(find_name(column.name, known), column) for column in wanted.columns)
     pairs = zip(found, wanted.names, strict=True)
     return Schema(tuple(replace(column, name=name) for column, name in pairs))
 
