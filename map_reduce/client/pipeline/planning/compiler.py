@@ -27,10 +27,11 @@ _BAD_RECORDS = "on_bad_record: the rows are stored, and a bad one is shown whole
 
 
 class _PlanReuse(NamedTuple):
-    """How much of a plan the cache has, with the most important metric first.
+    """How much of a plan's work is cached. Fields are in order of importance, for comparison.
 
-    Both plans can share the entries of their steps. The stored stages then show which plan has run
-    before. Only that plan is sure to give the same parts again, for which later work has entries.
+    The stable and the tuned plan can share the cache entries of their steps. The stored stages then
+    reveal which plan has run before. Only that plan is guaranteed to reproduce the output parts for
+    which later work is cached.
     """
 
     costly_steps: float
@@ -50,47 +51,51 @@ def compile_plan(
     persists: bool = False,
     is_earlier_job: bool = False,
 ) -> Planned:
-    """Plan the job of an action, which does ``operations`` and ``output`` with the items of a step.
+    """Plan the job of an action, which applies ``operations`` and ``output`` to the items of
+    ``last``.
 
-    With a cache, a pipeline of cheap steps gets the same plan as without. One with a costly step
-    (``costly_steps.py``), a version or ``on_bad_record`` gets the *stable* plan, whose keys depend
-    neither on later steps nor on the release. So do the steps before a ``persist``, whose output
-    decides the keys of later steps. A pipeline that only computes takes the other plan if the cache
-    has more for that one. The passes run in this order:
+    With the cache, a pipeline of cheap steps gets the same *tuned* plan as without it. A pipeline
+    with a costly step (``costly_steps.py``), a cache version or ``on_bad_record`` gets the *stable*
+    plan, whose cache keys depend neither on later steps nor on the library's release. So do the
+    steps before a ``persist``, whose output determines the keys of later steps. A pipeline that
+    only computes on plain data switches to the other plan if more of that plan's work is cached.
 
-    ============  ========================  =======================================================
-    pass          option                    change, and its reason
-    ============  ========================  =======================================================
-    frames        none
-    earlier_runs  none
-    pruning       on_bad_record, stable     Stored rows stay whole: a bad record is shown whole,
-                                            and a later step can come to see more columns.
-    placing       seed, or a sample         Items get places, which decide their random numbers.
-                  stable                    So do those of steps that cannot draw.
-    planner       stable                    Sides of joins are stored before they meet, so that
-                                            each keeps its entries. Batches for calls are cut by
-                                            content. Joins, sorts and distinct keep their forms.
-                  on_bad_record             Filters do not count for the choice of a join's stored
-                                            side, which decides how a limit counts bad pairs.
-    feed_pruning  on_bad_record, stable     Runs only then, for the feeds that store no rows.
-    old_batches   stable                    Keeps the batches of 0.3 if their results are cached.
-    borders       on_bad_record             Decides whether a bad pair is skipped alone.
-    stored groups cache                     Steps on groups get a stage that can be stored.
-    later_steps   on_bad_record, stable     Left out: only map tasks skip single items, and only
-                                            they keep their work if a later step changes.
-    ============  ========================  =======================================================
+    The passes run in this order:
 
-    If no step can fail for a stored row (``safe_steps.py``), ``on_bad_record`` changes neither the
-    columns nor the sides, and joins get their later steps.
+    =============  =====================  =========================================================
+    pass           depends on             effect, and its reason
+    =============  =====================  =========================================================
+    frames         nothing
+    upstream_runs  nothing
+    pruning        on_bad_record, stable  Stored rows keep all columns: a bad record is shown in
+                                          full, and a later step may be edited to use more columns.
+    seed_paths     seed, or a sample      Items get seed paths, which seed their random numbers.
+                   stable                 This includes steps that cannot draw random numbers.
+    planner        stable                 Both sides of a join are stored first, so that each keeps
+                                          its cache entries. Batches for calls are split by
+                                          content. Joins, sorts and distinct keep their released
+                                          forms.
+                   on_bad_record          Filters do not affect which side of a join is stored,
+                                          because the side determines how a limit counts bad pairs.
+    feed_pruning   on_bad_record, stable  Runs only in these cases, for feeds that store no rows.
+    old batches    stable                 Keeps the batches of 0.3 if their results are cached.
+    boundaries     on_bad_record          Decides whether a bad pair is skipped on its own.
+    stored groups  cache                  Steps on groups get a stage that can be cached.
+    reduce_fusion  on_bad_record, stable  Omitted: only map tasks can skip single items, and only
+                                          their work stays cached if a later step changes.
+    =============  =====================  =========================================================
 
-    The runner adds only what needs the data itself, such as its format
+    If no step can fail on a stored row (``safe_steps.py``), ``on_bad_record`` affects neither the
+    columns nor the join sides, and later steps are still fused into the reduce tasks of joins.
+
+    The runner adds only the details that depend on the data itself, such as its format
     (``client/pipeline/detected_formats.py``).
 
     Args:
         get_items: see :func:`~map_reduce.client.pipeline.upstream_runs.with_earlier_runs`.
-        runs: false if the plan is only shown.
+        runs: false if the plan is only displayed.
         persists: whether the action is a ``persist``.
-        is_earlier_job: whether it is a ``persist`` or a ``limit``, which other steps follow.
+        is_earlier_job: whether the action is a ``persist`` or a ``limit`` that other steps follow.
     """
     last = with_frame_types(last)
     if has_limit_or_persist(last):
@@ -99,7 +104,7 @@ def compile_plan(
         last = with_earlier_runs(last, get_items)
     if runs:
         warn_of_changed_variables(last)
-    # make(reason) returns the stable plan, and make("") the tuned one.
+    # make(reason) returns the stable plan, and make("") returns the tuned plan.
     make = partial(_run_passes, last, action, output, operations, runner, options, is_earlier_job)
     if not options.cache:
         return make("")
@@ -115,21 +120,23 @@ def compile_plan(
     usual = make(reason)
     has_limit = isinstance(output, plan.StoreItems) and output.limit is not None
     reads_head = has_limit and find_head(usual.plan.stages) == 0
-    if reads_head or not only_compute:  # the beginning of an input is read without entries
+    # A preview of the beginning of an input does not use the cache, so there is nothing to compare.
+    if reads_head or not only_compute:
         return usual
-    # An earlier run can have stored its work under the keys of the other plan
+    # An earlier run may have cached its work under the other plan's keys
     # (docs/decisions/0058-the-cache-has-two-plans.md).
-    with no_warnings():  # the run gives them
+    # Suppress warnings here, because the actual run issues them.
+    with no_warnings():
         other = make("" if reason else "the entries that the cache has")
         stable, tuned = (usual, other) if reason else (other, usual)
         if stable.plan == tuned.plan and not any(source.unread for source in tuned.sources):
             return usual
-        # Measuring the reuse would read the source, which can use it up.
+        # Measuring the reuse would read the source, which could consume it.
         if find_unknown_source(stable) is not None:
             return stable
         measure = partial(_measure_reuse, costly=costly, runner=runner, options=options)
         reuse = measure(other)
-        # The entries of cheap steps alone are no reason to store costly ones under tuned keys.
+        # Cached cheap steps alone do not justify storing costly steps under the tuned plan's keys.
         is_worthwhile = reuse.costly_steps if costly and not persists else any(reuse)
         return other if is_worthwhile and reuse > measure(usual) else usual
 
@@ -144,11 +151,11 @@ def _run_passes(
     is_earlier_job: bool,
     stable_for: str,
 ) -> Planned:
-    """Run the passes from pruning on. ``stable_for`` is the reason for a stable plan, or ""."""
+    """Run pruning and all later passes. ``stable_for`` is the reason for a stable plan, or ""."""
     is_cached = bool(options.cache)
     is_stable = bool(stable_for)
     if is_cached and not is_stable:
-        # The tuned plan is that of a run without a cache, so the passes must not see the option.
+        # The tuned plan must equal the plan of an uncached run, so hide the option from the passes.
         options = replace(options, cache=False)
     skips = options.skip is not None
     reads_table = any(one.is_table for one in steps.list_sources(steps.in_running_order(last)))
@@ -222,18 +229,19 @@ def _is_copied(source: steps.SourceFacts, last: steps.Step) -> bool:
 
 
 def _explain_stable_options(options: Options) -> str:
-    """Say why the options of a run with a cache need the stable plan; "" if they do not."""
+    """Return the reason why a cached run's options require the stable plan, or "" if they do
+    not."""
     assert options.caching is not None
     if options.caching.version is not None:
         return "the version of the cache, whose entries outlast edits"
-    # The stages decide which items are skipped with a bad one.
+    # The stage boundaries determine which items are skipped along with a bad one.
     return "" if options.skip is None else _BAD_RECORDS
 
 
 def _measure_reuse(
     planned: Planned, costly: list[steps.Step], runner: PipelineRunner, options: Options
 ) -> _PlanReuse:
-    """Return how much of a plan the cache has, without running it."""
+    """Measure how much of a plan's work is cached, without running it."""
     cache = runner.open_cache(planned, options)
     shares, stages = cache.measure_reuse(runner.session.capacity()[0])
     names = tuple(f"{step.name} at {step.place}" for step in costly)
@@ -242,13 +250,13 @@ def _measure_reuse(
 
 
 def has_limit_or_persist(last: steps.Step) -> bool:
-    """Whether a part of the pipeline can run as a job of its own."""
+    """Return whether the pipeline has a ``limit`` or ``persist``, which can need a separate job."""
     kinds = steps.LimitStep, steps.PersistStep
     return any(isinstance(step, kinds) for step in steps.in_running_order(last))
 
 
 def _with_places(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:
-    """Return a step with the same items, whose random choices are the same on any cluster."""
+    """Add seed paths if needed, so that random choices are the same on any cluster."""
     has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
     if options.seed is None and not has_sample:
         return last

@@ -29,7 +29,7 @@ from map_reduce.util import bytecode
 from map_reduce.util.harmless import list_reached
 
 VALUES_MAX = 300
-"""A cheap step names at most this many values, including those in its lists and dicts."""
+"""Maximum number of values that a cheap step can refer to, including the contents of containers."""
 
 TEXT_LENGTH_MAX = 1000
 
@@ -40,11 +40,12 @@ _BUILTINS = (*_SCALARS, *_CONTAINERS, str, bytes, abs, divmod, isinstance, len, 
 
 
 class CostlySteps(NamedTuple):
-    """The costly steps of a pipeline, in their running order.
+    """The costly steps of a pipeline, in execution order.
 
     Attributes:
-        only_compute: whether they provably only compute with plain data. Release 0.5.0 called some
-            of those steps cheap, so the cache can have their entries for the tuned plan.
+        only_compute: whether all steps provably only compute with plain data. Release 0.5.0
+            treated some costly steps of this kind as cheap, so their results may be cached under
+            the tuned plan's keys.
     """
 
     steps: list[steps.Step]
@@ -52,7 +53,8 @@ class CostlySteps(NamedTuple):
 
 
 def find_costly_steps(last: steps.Step) -> CostlySteps:
-    """Return the costly steps. A read is one if its items can be objects of the user."""
+    """Return a pipeline's costly steps. A read is costly if its items can be user-defined
+    objects."""
     ordered = steps.in_running_order(last)
     proofs = SeedNeeds(ordered)
 
@@ -68,9 +70,10 @@ def find_costly_steps(last: steps.Step) -> CostlySteps:
 
 
 def _can_loop(functions: Iterable[Any]) -> bool:
-    """Whether some functions can run a loop, apart from reading their item.
+    """Return whether any of the functions might loop, other than to read its item.
 
-    A value counts each time that it is reached, so recursion exceeds the limit like a large table.
+    A value is counted each time it is reached, so recursion exceeds the limit just like a large
+    table.
     """
     values = [*functions]
     for value in values:
@@ -83,7 +86,7 @@ def _can_loop(functions: Iterable[Any]) -> bool:
 
 
 def _list_parts(value: Any) -> Iterable[Any] | None:
-    """Return the values that a value leads to; None if it can have a loop itself."""
+    """Return the values that ``value`` refers to, or None if it might contain a loop itself."""
     kind = type(value)
     if kind in _SCALARS or any(value is builtin for builtin in _BUILTINS):
         return ()

@@ -1,12 +1,12 @@
 """Plans a step with ``dedupe`` as shuffles around an ordinary stage of calls.
 
     items, stored with digests ──▶ the first of each digest ──▶ sort ──▶ calls
-                 │                                                         │ answers
+                 │                                                         │ results
                  └──────────────────▶ group by digest ◀────────────────────┘
                                              └──▶ sort ──▶ each item takes its copy
 
-Both sorts are by position. The origins of the items are restored after each sort, so errors name
-the right line.
+Both sorts are by position. The items' origins are restored after each sort, so that errors name the
+correct input line.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ PlanSort = Callable[[steps.SortStep, Flow, plan.ItemKey], Flow]
 def plan_calls_once(
     builder: StageBuilder, sort: PlanSort, step: steps.Step, call: plan.CallItems, flow: Flow
 ) -> Flow:
-    """Add the stages of a step, and return its items."""
+    """Add the stages for a step with ``dedupe``, and return the flow of its output."""
     helper = steps.SortStep(steps.DEDUPE, step.place, (), 0, False)
 
     def in_order(items: Flow, to_record: Callable[..., object]) -> Flow:
         records = builder.add(sort(helper, items, 0), helper, plan.MapItems(to_record))
         return builder.cut(records, helper, plan.StoreAtOrigins(with_origins=True))
 
-    if flow.follows_batch:  # the items of a batch have no origins until they are stored
+    if flow.follows_batch:
+        # Store the items first, because the items of a batch have no origins until they are stored.
         flow = builder.store(flow)
     digested = builder.cut(
         builder.add(flow, helper, plan.DigestItems(call.columns)), helper, plan.StoreItems()
@@ -57,7 +58,7 @@ def plan_calls_once(
     hand_out = builder.label(plan.FlatMapItems(give), helper)
     handed = builder.cut(merge(answers, occurrences), helper, plan.CollectGroups((hand_out,)))
     records = in_order(handed, equal_items.drop_position)
-    # With the label of the call, a replay of a bad record calls the user's function.
+    # Reuse the call's label, so that replaying a bad record calls the user's function.
     label = calls.feeds[0].operations[0].label
     take = replace(take_answers(once), label=label)
     feed = replace(records.feeds[0], operations=(take,))
@@ -65,7 +66,7 @@ def plan_calls_once(
 
 
 def take_answers(call: plan.CallOnce) -> plan.FlatMapItems:
-    """Return the operation that makes a step's items of records with answers."""
+    """Return the operation that turns records with call results into the step's output items."""
     take = equal_items.TakeAnswer(call.step_method)
     if call.rule is None:
         return plan.FlatMapItems(take, label=call.label)
@@ -73,7 +74,7 @@ def take_answers(call: plan.CallOnce) -> plan.FlatMapItems:
 
 
 def call_once(call: plan.CallItems, stage: int = 0) -> plan.CallOnce:
-    """Return the operation that gives the answers for a step."""
+    """Return the operation that calls a step's function once per distinct item."""
     seeder = call.seeder if isinstance(call, plan.CallPlaced) else None
     method = "map_batches" if call.batch_size else call.method
     return plan.CallOnce(

@@ -4,9 +4,10 @@ There are two such cases. With ``on_bad_record``, bad records are reported in fu
 plan for the cache, entries must stay valid whichever columns later steps use (``compiler.py``).
 
 A task that encounters a bad record starts over and reads complete rows (``execution/map/task.py``).
-A later stage cannot do that, because it has only what was stored. A feed therefore prunes columns
-only if this does not change its output, which means that the rows end within the feed, as they do
-at ``select`` or ``aggregate``, or if no later stage can fail for a row (``safe_steps.py``).
+A later stage cannot do that, because it has only the stored data. A feed therefore prunes columns
+in only two cases: if pruning does not change its output, because a step such as ``select`` or
+``aggregate`` replaces the rows within the feed, or if no later stage can fail on a row
+(``safe_steps.py``).
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from map_reduce.execution.pipeline import plan
 
 
 def prune_feeds(planned: Planned, last: steps.Step, *, stores_whole: bool) -> plan.PipelinePlan:
-    """Return the plan with the unread columns of its feeds.
+    """Return the plan, with each feed's ``unread`` columns set where pruning is safe.
 
     Args:
-        last: the result of ``prune_columns``, from which the plan was made.
+        last: the result of ``prune_columns``, from which the plan was built.
         stores_whole: whether stored rows must stay complete.
     """
     ending = {

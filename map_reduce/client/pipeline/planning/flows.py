@@ -21,12 +21,12 @@ _Labelled = TypeVar("_Labelled", bound=ItemOperation | StageOutput)
 
 
 class Flow(NamedTuple):
-    """The items of a step.
+    """The items of a step, represented as feeds with pending operations.
 
     Attributes:
-        names: the steps whose operations the feeds have.
-        samples: the most samples on a path from a source to here.
-        is_fresh_group: whether the items are groups that no other step takes.
+        names: the names of the steps whose operations are in the feeds.
+        samples: the maximum number of ``sample`` steps on any path from a source to this step.
+        is_fresh_group: whether the items are groups that no other step consumes.
     """
 
     feeds: tuple[Feed, ...]
@@ -45,33 +45,35 @@ class Flow(NamedTuple):
 
 
 class StageBuilder:
-    """The stages of a plan so far.
+    """Accumulates the stages of a plan.
 
     Attributes:
-        numbers: those of the steps, as people count them.
+        numbers: the number of each step, as shown to the user.
     """
 
     def __init__(self, is_stable: bool) -> None:
         self.is_stable = is_stable
         self.stages: list[PlannedStage] = []
         self._labels = count(1)
-        self._helper_labels = count(1 << 20)  # apart, as the cache can know calls by their labels
+        # Helper steps use a separate range of labels, so that they do not shift the other labels,
+        # by which the cache can identify calls.
+        self._helper_labels = count(1 << 20)
         self.numbers: dict[steps.Step, int] = {}
 
     def add(self, flow: Flow, step: steps.Step, operation: ItemOperation) -> Flow:
-        """Fuse an operation with those of the flow."""
+        """Return the flow with an operation appended to each of its feeds."""
         operation = self.label(operation, step)
         feeds = tuple(_with_operation(feed, operation) for feed in flow.feeds)
         return Flow(feeds, (*flow.names, step.name), flow.samples)
 
     def store(self, flow: Flow) -> Flow:
-        """Run the flow's operations, if it has any, in a stage that stores their items."""
+        """Add a stage that runs the flow's pending operations, if any, and stores the items."""
         if not any(feed.operations for feed in flow.feeds):
             return flow
         return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
     def cut(self, flow: Flow, step: steps.Step, output: StageOutput, name: str = "") -> Flow:
-        """End a stage with the output of this step. ``name`` replaces that of the step."""
+        """Finish a stage with ``output``. If given, ``name`` replaces the step's name."""
         names = flow.names[:-1] if flow.names[-1:] == (step.name,) else flow.names
         output = self.label(output, step)
         output = replace(output, label=output.label._replace(follows_batch=flow.follows_batch))
@@ -93,19 +95,21 @@ class StageBuilder:
         return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
 
     def pack_last_stage(self, packs: bool) -> None:
-        """Say whether the last stage packs its rows. In a stable plan, none does."""
+        """Set the ``packs`` flag of the last stage. It is always false in a stable plan."""
         self.stages[-1] = replace(self.stages[-1], packs=packs and not self.is_stable)
 
 
 def merge(first: Flow, second: Flow) -> Flow:
-    """Return the items of one flow, and then those of another."""
+    """Return a flow with the items of ``first``, followed by the items of ``second``."""
     names = (*first.names, *(name for name in second.names if name not in first.names))
     return Flow((*first.feeds, *second.feeds), names, max(first.samples, second.samples))
 
 
 def find_head(stages: tuple[PlannedStage, ...]) -> int | None:
-    """Return how many stages have to run on all their input, before the others can run in rounds;
-    None if rounds are impossible, or would save nothing."""
+    """Return the number of leading stages that must run in full before a preview can run in rounds.
+
+    Return None if rounds are impossible or would save no work.
+    """
     whole = (n for n, stage in enumerate(stages, 1) if not _streams(stage, n == len(stages)))
     head = max(whole, default=0)
     rest = stages[head:]
@@ -131,6 +135,6 @@ def _has_batches(feed: Feed) -> bool:
 
 
 def name_stage(*names: str) -> str:
-    """Return the name of a stage with these steps."""
+    """Build a stage's display name from the names of its steps."""
     shown = [name for name in names if name != steps.HELPER] or names[:1]
     return shortened(redact_links(", ".join(shown)), NAME_CHARACTERS_MAX)

@@ -17,9 +17,12 @@ from map_reduce.util.schema import Schema
 
 
 def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
-    """Return the function for batches of items. Raises ConfigError if the format is unknown, or a
-    library for it is missing."""
-    from importlib.util import find_spec  # late: few pipelines need it
+    """Wrap a function so that it receives each batch as a data frame.
+
+    Raises ConfigError if the format is unknown, or its library is not installed.
+    """
+    # Imported lazily, because few pipelines need it.
+    from importlib.util import find_spec
 
     formats = get_args(plan.FrameFormat)
     if format not in formats:
@@ -35,7 +38,7 @@ def on_frames(function: Callable[[Any], Any], format: Any) -> plan.OnFrames:
 
 
 def with_frame_types(last: steps.Step) -> steps.Step:
-    """Return a step with the same items, whose steps on frames know the types of their columns."""
+    """Return an equivalent step, in which the steps on data frames know their column types."""
     ordered = steps.in_running_order(last)
     if not any(type(step.function) is plan.OnFrames for step in ordered):
         return last
@@ -54,14 +57,14 @@ def with_frame_types(last: steps.Step) -> steps.Step:
 
 
 def _takes_frames(feed: plan.Feed) -> bool:
-    """Whether the first operation of a feed is a step on frames."""
+    """Return whether a feed's first operation takes data frames."""
     return bool(feed.operations) and isinstance(feed.operations[0], plan.MapFrames)
 
 
 def with_record_batches(feed: plan.Feed, data: AnyInput) -> tuple[plan.Feed, AnyInput]:
-    """Let a feed that takes frames read its source as record batches, if that is a table.
+    """Make a feed that takes data frames read its source as record batches, if it is a table.
 
-    If bad records are skipped, it still reads rows, since a whole batch would be one record.
+    If bad records are skipped, the feed still reads rows, since a whole batch would be one record.
     """
     if not (_takes_frames(feed) and isinstance(data, FileInput)):
         return feed, data
@@ -79,7 +82,7 @@ def with_record_batches(feed: plan.Feed, data: AnyInput) -> tuple[plan.Feed, Any
 def with_batch_sources(
     pipeline: plan.PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[plan.PipelinePlan, list[AnyInput]]:
-    """Let the sources whose feeds all take frames be read as record batches."""
+    """Read a source as record batches if all of its feeds take data frames."""
     feeds = (feed for stage in pipeline.stages for feed in stage.feeds if not feed.input.stage)
     as_rows = {feed.input.source for feed in feeds if not _takes_frames(feed)}
     inputs = [*sources]
@@ -94,8 +97,11 @@ def with_batch_sources(
 
 
 def with_frames_as_records(pipeline: plan.PipelinePlan, shared_stages: int) -> plan.PipelinePlan:
-    """Let the tasks that read record batches count frames, so that workers can share these, unless
-    a later step would notice. It can rely on getting all results of a small table at once."""
+    """Make tasks that read record batches count frames as records, so the tasks can be divided.
+
+    This is skipped if a later step could observe it. Such a step may rely on receiving all results
+    of a small table together.
+    """
     stages = [*pipeline.stages]
     for number, stage in enumerate(pipeline.stages):
         counting = replace(stage, feeds=tuple(map(_counting_frames, stage.feeds)))

@@ -25,18 +25,21 @@ from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.messages.stages import StageInput
 
 PACKED_SIDE_BYTES_MIN = 64 << 20
-"""A side of a join from less input is likely to be broadcast, so its rows are not packed."""
+"""Input size above which a join side's rows are packed when they are stored.
+
+A smaller side is likely to be broadcast.
+"""
 
 NARROWED_BYTES_MIN = 1 << 20
-"""A side of a join from less input is broadcast as it is."""
+"""Input size above which a join side may be reduced to its matching rows before a broadcast."""
 
 
 class JoinPlanner:
-    """Plans one join. Its sides have numbers: 0 is the left, 1 the right.
+    """Plans one join. Side 0 is the left input, and side 1 is the right input.
 
     Args:
-        shows_order: whether the order of its pairs can be seen. That follows the side which is not
-            broadcast, and a filter must not change it.
+        shows_order: whether the order of the join's output is observable. That order follows the
+            side that is not broadcast, so a filter must not change the choice of sides.
         is_only_counted: whether the pipeline uses only the number of the join's results.
     """
 
@@ -47,17 +50,17 @@ class JoinPlanner:
         self._shows_order = shows_order
         self._builder = builder
         self._step = step
-        self._stored_sides: dict[int, Flow] = {}  # by their stages
+        self._stored_sides: dict[int, Flow] = {}  # stage number -> flow
 
     def add_stages(self, *sides: Flow) -> Flow:
-        """Add the stages of the join, and return its items."""
+        """Add the stages of the join, and return the flow of its output."""
         builder = self._builder
         step = self._step
         sizes = self._guess_sizes()
         small = _side_to_broadcast(step.how, sizes)
         if builder.is_stable and small is not None:
-            # Fused with the join, their entries would depend on the other side, and on which of
-            # the two is smaller.
+            # Store sides that call functions first. If they were fused with the join, their cache
+            # entries would depend on the other side, and on which side is smaller.
             sides = tuple(builder.store(side) if side.calls_functions else side for side in sides)
         elif small is not None and self._should_narrow(small, sizes):
             return self._plan_narrowed_join(sides, small, sizes)
@@ -81,12 +84,14 @@ class JoinPlanner:
         return merge(probed, shuffled)
 
     def _guess_sizes(self) -> list[float]:
-        """Return the sizes of the sides, or zeros if the plan does not depend on them."""
+        """Estimate the sizes of both sides. Return zeros if the plan does not depend on them."""
         how = self._step.how
         sides = self._step.inputs
         if how == "outer" or (how != "inner" and self._builder.is_stable):
             return [0.0, 0.0]
-        if self._builder.is_stable:  # released keys depend on the side that this chooses
+        if self._builder.is_stable:
+            # Keep the original estimate, because the cache keys of earlier releases depend on which
+            # side it selects.
             return [*map(side_sizes.sum_input_bytes, sides)]
         sizes = [*map(side_sizes.guess_bytes, sides)]
         if how != "inner" or self._shows_order:
@@ -94,13 +99,17 @@ class JoinPlanner:
         filtered = [side_sizes.guess_bytes(side, side_sizes.FILTERED_SHARE) for side in sides]
         small = _side_to_broadcast(how, filtered)
         assert small is not None
-        # The items of the side with more input need not be picklable while the other is broadcast.
+        # While the other side is broadcast, the items of the side with more input need not be
+        # picklable. So switch sides only if they certainly are.
         is_same = small == _side_to_broadcast(how, sizes)
         return filtered if is_same or side_sizes.is_surely_storable(sides[small]) else sizes
 
     def _should_narrow(self, side: int, sizes: list[float]) -> bool:
-        """Whether the only side that can be broadcast is far the larger one, and its unmatched
-        items are not needed, not even for their columns."""
+        """Return whether to reduce a side to its matching items before broadcasting it.
+
+        This applies if it is the only side that can be broadcast, it is much larger than the other
+        side, and its unmatched items are not needed, not even for their columns.
+        """
         step = self._step
         if step.how == "inner" or step.blank_sides != (None, None):
             return False
@@ -115,7 +124,8 @@ class JoinPlanner:
         return sizes[side] > max(NARROWED_BYTES_MIN, 2 * kept_bytes)
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
-        """Store the side that the join keeps, and of the large side only what matches it."""
+        """Store the side that the join preserves, and then only the matching items of the large
+        side."""
         builder = self._builder
         step = self._step
         kept = 1 - large
@@ -123,7 +133,8 @@ class JoinPlanner:
         stages = {kept: self._store_side(kept, sides[kept], packs=is_large)}
         keyed = builder.add(sides[large], step, _key_for_join(step, large))
         match = plan.ProbeBroadcast("semi", large == 0, step.keys[large], stages[kept])
-        if _has_columns_as_key(step, large):  # reading it twice is quicker than keying all rows
+        if _has_columns_as_key(step, large):
+            # Computing the key twice for matching rows is faster than attaching a key to every row.
             narrowed = builder.add(_if_broadcast(sides[large], stages[kept]), step, match)
             narrowed = builder.add(narrowed, step, _key_for_join(step, large))
         else:
@@ -135,7 +146,7 @@ class JoinPlanner:
         return merge(self._probe_stored(kept, stages), shuffled)
 
     def _store_side(self, side: int, flow: Flow, packs: bool = True) -> int:
-        """Return the number of the stage."""
+        """Add a stage that stores one side with its join keys, and return the stage's number."""
         keyed = self._builder.add(flow, self._step, _key_for_join(self._step, side))
         return self._store_keyed(side, keyed, packs)
 
@@ -149,7 +160,8 @@ class JoinPlanner:
         return len(builder.stages)
 
     def _shuffle_sides(self, stages: dict[int, int], unless: int) -> Flow:
-        """Join the stored sides in a shuffle, unless that stage is broadcast."""
+        """Join the stored sides with a shuffle, which runs only if stage ``unless`` is not
+        broadcast."""
         builder = self._builder
         step = self._step
         numbers = stages[0], stages[1]
@@ -159,7 +171,8 @@ class JoinPlanner:
             )
             for is_left, stage in zip((True, False), numbers, strict=True)
         )
-        both = _unless_broadcast(merge(right, left), unless)  # a key's right items come first
+        # The right side comes first, so that each key's right items precede its left items.
+        both = _unless_broadcast(merge(right, left), unless)
         return builder.cut(
             both, step, plan.JoinGroups(step.how, numbers, _find_known_columns(step))
         )
@@ -167,7 +180,7 @@ class JoinPlanner:
     def _probe_stored(
         self, side: int, stages: dict[int, int], too_large: tuple[int, ...] = ()
     ) -> Flow:
-        """Join a stored side with the other one, if that is broadcast."""
+        """Join a stored side with the other side, for the case that the other side is broadcast."""
         builder = self._builder
         step = self._step
         own = stages[side]
@@ -179,7 +192,7 @@ class JoinPlanner:
 
 
 def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
-    """Return () if the join needs no columns."""
+    """Return the known columns of each side that can be missing, or () if none are needed."""
     if step.blank_sides == (None, None):
         return ()
     from map_reduce.client.pipeline.planning.known_columns import find_columns
@@ -188,23 +201,27 @@ def _find_known_columns(step: steps.JoinStep) -> plan.KnownColumns:
 
 
 def _has_columns_as_key(step: steps.JoinStep, side: int) -> bool:
-    """Whether the items of a side are rows, and no function of the user gives their key."""
+    """Return whether a side's items are rows whose key is given by columns, not by a function."""
     from map_reduce.client.pipeline.planning.known_columns import find_columns
 
     return not callable(step.keys[side]) and bool(find_columns(step.inputs[side]))
 
 
 def _key_for_join(step: steps.JoinStep, side: int) -> plan.KeyForJoin:
-    """Of a side that can be missing, even the rows without a key show its columns."""
+    """Return the operation that computes the join keys of one side.
+
+    If the side can be missing in a merge, rows without a key are kept, since they reveal its
+    columns.
+    """
     how = step.how if step.blank_sides[side] is None else "outer"
     return plan.KeyForJoin(how, side == 0, step.keys[side])
 
 
 def _side_to_broadcast(how: plan.JoinKind, sizes: list[float]) -> int | None:
-    """Return the side of a join that is broadcast if it is small: 0 is the left, 1 the right.
+    """Return the side to broadcast if it is small: 0 for left, 1 for right, or None for neither.
 
-    No task would know that an item of that side has matched nothing, so such items must not be in
-    the result.
+    No single task can tell that a broadcast item has no match, so a side can be broadcast only if
+    the result excludes its unmatched items.
     """
     if how == "inner":
         return 0 if sizes[0] < sizes[1] else 1
@@ -212,13 +229,13 @@ def _side_to_broadcast(how: plan.JoinKind, sizes: list[float]) -> int | None:
 
 
 def _if_broadcast(flow: Flow, stage: int) -> Flow:
-    """Return the flow for the case that the output of this stage is broadcast."""
+    """Return a variant of the flow that runs only if the output of ``stage`` is broadcast."""
     inputs = (replace(f.input, broadcasts=(*f.input.broadcasts, stage)) for f in flow.feeds)
     return _with_inputs(flow, inputs)
 
 
 def _unless_broadcast(flow: Flow, stage: int) -> Flow:
-    """Return the flow for the case that the output of this stage is not broadcast."""
+    """Return a variant of the flow that runs only if the output of ``stage`` is not broadcast."""
     return _with_inputs(flow, (replace(f.input, unless_broadcast=stage) for f in flow.feeds))
 
 

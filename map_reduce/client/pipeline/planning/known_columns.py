@@ -1,7 +1,7 @@
 """Infers the names and types of a step's columns, as far as the steps and files reveal them.
 
 A join with ``merge=True`` needs the names for a side that turns out to have no rows, and
-``pruning.py`` leaves some of them out. Saved files and data frames also use the types
+``pruning.py`` omits some of the columns. Saved files and data frames also use the types
 (``util/schema.py``).
 """
 
@@ -24,13 +24,13 @@ from map_reduce.util.column_names import find_name
 from map_reduce.util.schema import UNKNOWN, Column, Schema
 
 DEPTH_MAX = 100
-"""Steps are not followed further back than this, since a loop can add thousands."""
+"""Maximum number of steps to trace back towards the source, since a loop can add thousands."""
 
 CLASSES: dict[str, type] = {
     kind.__name__: kind
     for kind in (int, float, Decimal, bool, date, datetime, time, timedelta, str, bytes, list, dict)
 }
-"""The class for each ``Column.type``."""
+"""Maps each ``Column.type`` name to its Python class."""
 
 _KEEPING_STEPS = (
     steps.SortStep,
@@ -43,18 +43,18 @@ _KEEPING_STEPS = (
 
 
 def find_columns(last: steps.Step) -> ColumnNames:
-    """Return the names of a step's columns; () if they are unknown. It can read headers."""
+    """Return the names of a step's columns, or () if they are unknown. May read file headers."""
     return find_schema(last, with_types=False).names
 
 
 def find_schema(
     last: steps.Step, known: dict[steps.Step, Schema] | None = None, *, with_types: bool = True
 ) -> Schema:
-    """Return the columns of a step's rows. It can read headers and samples of files.
+    """Return the columns of a step's rows. May read headers and samples of files.
 
     Args:
-        known: the columns of some steps. It gets those that are found.
-        with_types: if false, only the names are needed, and no file is read for a type.
+        known: a cache of schemas by step, to which newly inferred schemas are added.
+        with_types: if false, only the names are needed, and no file is read to determine types.
     """
     found = {} if known is None else known
 
@@ -72,7 +72,8 @@ def find_schema(
             return _unite([source.schema(with_types=with_types) for source in step.sources])
         if isinstance(step, steps.ConcatStep):
             return _unite([of_step(earlier, depth) for earlier in step.inputs])
-        if step.called_columns is not None:  # the step before it has declared the new column
+        if step.called_columns is not None:
+            # In with_column, the preceding step has already declared the new column.
             return of_step(step.inputs[0], depth)
         if isinstance(function, MergeRows):
             left, right = (of_step(side, depth) for side in step.inputs[0].inputs)
@@ -99,20 +100,21 @@ def find_schema(
 
 
 def find_table_schema(last: steps.Step) -> Schema:
-    """Return the columns of a file or frame with a step's items, which can be pairs of a join."""
+    """Return the columns of a file or data frame holding a step's items, including join pairs."""
     step = last
     while _keeps_items(step):
         step = step.inputs[0]
-    if step.join_kind not in ("inner", "left"):  # only these always have a left row
+    # Only inner and left joins always have a left row.
+    if step.join_kind not in ("inner", "left"):
         return find_schema(last)
     left, right = map(find_schema, step.inputs)
     return _merge(left, right, ()) if left and right else UNKNOWN
 
 
 def find_saved_types(last: steps.Step) -> Schema:
-    """Return the columns that the last steps on frames received in other types than their file has.
+    """Return the original file types of columns that trailing data frame steps received converted.
 
-    Nothing else is known of them, since the functions can return any columns.
+    Nothing else is known about these columns, since the functions can return any columns.
     """
     step = last
     while isinstance(step.function, plan.OnFrames):
@@ -126,13 +128,13 @@ def _keeps_items(step: steps.Step) -> bool:
 
 
 def _copy(name: Any, source: Any, columns: dict[Any, Column]) -> Column:
-    """Return a column with the values of a source, whose type is known if it names a column."""
+    """Return a column ``name`` copied from ``source``, with its type if that is a known column."""
     found = find_name(source, columns)
     return Column(name) if found is None else replace(columns[found], name=name)
 
 
 def _unite(parts: list[Schema]) -> Schema:
-    """Return the columns of rows that come from any of the parts."""
+    """Return the union of several schemas."""
     columns: dict[Any, Column] = {}
     for column in (column for part in parts for column in part.columns):
         columns[column.name] = _widen(columns.get(column.name, column), column)
@@ -140,7 +142,7 @@ def _unite(parts: list[Schema]) -> Schema:
 
 
 def _widen(one: Column, other: Column) -> Column:
-    """Return a column for the values of both."""
+    """Return a column whose type can hold the values of both columns."""
     if one == other:
         return one
     if (one.type, one.has_zone) == (other.type, other.has_zone):
@@ -184,7 +186,7 @@ def _aggregate(
 
 
 def _reduce(reducer: Any, values: Column) -> Column:
-    """Return the column of a reducer's results for these values."""
+    """Return the output column of a reducer that is applied to the column ``values``."""
     name = reducer.name if isinstance(reducer, Reducer) else ""
     if name in ("min", "max", "first", "last"):
         return values

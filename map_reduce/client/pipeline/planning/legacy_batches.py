@@ -1,7 +1,7 @@
-"""Keeps the batches of version 0.3 for functions whose answers that version has stored.
+"""Keeps the batch boundaries of version 0.3 for functions whose results that version cached.
 
-It cut batches by position, and stored each answer under a digest of the whole batch. Batches that
-are cut by content would find none of these answers.
+Version 0.3 split batches by position, and stored each call result under a digest of the whole
+batch. Batches that are split by content would miss all of these results.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from map_reduce.session.cluster import Session
 
 
 def keep_old_batches(session: Session, pipeline: PipelinePlan, options: Options) -> PipelinePlan:
-    """Return the plan, in which the batches for such functions are not cut again."""
+    """Disable content-based batching for functions that have cached results from version 0.3."""
     session.check_usable()
     stages = list(pipeline.stages)
     cache = PipelineCache(session, pipeline, (), (), options, "")

@@ -16,10 +16,13 @@ _WRITTEN_TYPES = ("int", "float", "Decimal", "bool", "date", "datetime")
 def warn_of_mixed_columns(
     ordered: list[steps.Step], is_seen: Callable[[steps.Step, str], bool]
 ) -> None:
-    """Warn of the first such column that later steps can see, unless they assign it anew.
+    """Warn about the first column that has strings in one ``concat`` input and other types in
+    another.
+
+    Columns that later steps do not use, or that they reassign, are ignored.
 
     Args:
-        ordered: the steps of a pipeline, in their running order.
+        ordered: the steps of a pipeline, in execution order.
     """
     known: dict[steps.Step, Schema] = {}
     for at, step in enumerate(ordered):

@@ -1,8 +1,8 @@
 """Turns the steps of a pipeline into a plan. The planner is pure: it consults only ``SourceFacts``.
 
-The items of each step are a *flow*: some feeds whose operations have not run yet. Most steps only
-add an operation to these feeds, which is how neighbouring steps are fused. The plan is split into
-stages
+The items of each step are a *flow*: a set of feeds whose operations have not run yet. Most steps
+only append an operation to these feeds, which is how adjacent steps are fused. The plan is split
+into stages
 
 - at a group, a sort or a join, which need all items;
 - where several steps read the output of one step. The items are stored, so that no function is
@@ -12,8 +12,8 @@ stages
 
 A sort stores its items first, so that sampling their keys does not call any function twice.
 
-For a limit, each task stores only its first items, and the next stage drops the surplus. If a sort
-comes directly before it, only the best items of each task are sorted.
+For a limit, each task stores only its first items, and the next stage drops the surplus. If the
+limit directly follows a sort, only the best items of each task are sorted.
 
 Joins are planned in ``join_planner.py``, and steps with ``dedupe`` in ``dedupe.py``.
 """
@@ -53,20 +53,21 @@ if TYPE_CHECKING:
     from map_reduce.client.results.save_options import SaveOptions
 
 FUSED_MAX = 100
-"""Maximum number of fused operations. They call one another, so each deepens the stack."""
+"""Maximum number of fused operations. They call one another, so each adds to the stack depth."""
 
 BEST_ITEMS_MAX = 100_000
-"""Maximum number of first items that a task of a sort, or the script, holds in memory."""
+"""Largest ``n`` for which a task or the script keeps the first ``n`` items in memory."""
 
 STREAMING = (steps.ReadStep, steps.ItemStep, steps.ConcatStep, steps.RebalanceStep)
-"""The steps whose first items do not depend on the rest of their input."""
+"""Step types whose first output items do not depend on the rest of their input."""
 
 CallColumns = tuple[tuple[object, tuple[object, ...]], ...]
-"""The functions of steps with calls, each with the names of the columns that it gets."""
+"""The function of each step with calls, paired with the names of its input columns."""
 
 
 class SaveTarget(NamedTuple):
-    """The properties of a ``save`` that decide whether its files show where tasks end."""
+    """The settings of a ``save`` that determine whether task boundaries are visible in its
+    files."""
 
     format: str
     options: SaveOptions
@@ -75,10 +76,16 @@ class SaveTarget(NamedTuple):
 
 
 class Planned(NamedTuple):
-    """A plan, and the data that its feeds refer to by number. ``earlier_jobs`` were run to
-    make some of that data. ``is_for_script``: only the script reads the result, so its parts cannot
-    become the tasks or the cache keys of another job. The other fields are as in ``StagePlan`` and
-    ``PipelineProgram``."""
+    """A plan, with the sources that its feeds refer to by index.
+
+    Attributes:
+        earlier_jobs: the jobs that were run to produce some of the sources.
+        is_for_script: whether only the script reads the result, so that its parts cannot
+            determine the tasks or cache keys of another job.
+        is_awaited: as in ``PipelineStages``.
+
+    The other flags are as in ``StagePlan`` and ``PipelineProgram``.
+    """
 
     plan: PipelinePlan
     sources: tuple[steps.SourceFacts, ...]
@@ -89,8 +96,9 @@ class Planned(NamedTuple):
     is_for_table: bool = False
     is_for_script: bool = False
     save: SaveTarget | None = None
-    is_awaited: bool = True  # as in ``PipelineStages``
-    # Whether whole rows of a source can be in the result. Few runs ask, so it is found on demand.
+    is_awaited: bool = True
+    # Returns whether the result can contain whole rows of a source. Few runs need this, so it is
+    # computed on demand.
     is_copied: Callable[[steps.SourceFacts], bool] = lambda _: False
     call_columns: CallColumns = ()
 
@@ -104,22 +112,22 @@ def plan_pipeline(
     skips: bool = False,
     keeps_sides: bool = False,
 ) -> Planned:
-    """Plan the steps up to ``last``.
+    """Plan the steps up to and including ``last``.
 
     Args:
-        action: names what is done with their items, which is ``operations`` and then ``output``.
-        is_stable: whether to make the stable plan (``compiler.py``).
+        action: a step that names the action, which consists of ``operations`` and ``output``.
+        is_stable: whether to build the stable plan (``compiler.py``).
         skips: whether bad records are skipped.
-        keeps_sides: whether filters must not change which side of a join is broadcast. The other
-            side has the sources of bad pairs, which a limit counts.
+        keeps_sides: whether filters must not affect which side of a join is broadcast. A limit on
+            bad records counts bad pairs by their source records on the other side.
 
     Raises:
         ConfigError: the plan would have too many stages.
     """
     new_planner = partial(_Planner, last, output, is_stable, skips, keeps_sides)
     if isinstance(output, plan.StoreItems) and output.limit is not None:
-        # Shuffles would need all calls. If it can, ``client/pipeline/preview.py`` finds the equal
-        # items instead.
+        # Deduplicating with shuffles would make all calls, even for a preview. Where possible,
+        # ``client/pipeline/preview.py`` finds the duplicates instead.
         planned = new_planner(dedupes=False).finish(action, output, operations)
         stages = planned.plan.stages
         if not any(one.call and one.call.policy.dedupe for one in stages[: find_head(stages)]):
@@ -128,7 +136,7 @@ def plan_pipeline(
 
 
 class _Planner(StageBuilder):
-    """Plans all steps when it is created. :meth:`finish` adds the action."""
+    """Plans all steps in its constructor. :meth:`finish` then adds the action."""
 
     def __init__(
         self,
@@ -162,7 +170,8 @@ class _Planner(StageBuilder):
                 # would then get their output.
                 flow = self.store(flow)._replace(is_fresh_group=False)
             elif _has_calls(flow) and not (step is last and isinstance(output, plan.StoreItems)):
-                # Store the answers, so that a failure in a later step repeats no call.
+                # Store the call results, so that a failure in a later step does not repeat any
+                # calls.
                 flow = self.store(flow)
             flows[step] = flow
         self._flow = flows[last]
@@ -182,13 +191,14 @@ class _Planner(StageBuilder):
         return Planned(PipelinePlan(tuple(self.stages)), tuple(self._sources))
 
     def _is_last_output(self, flow: Flow) -> bool:
-        """Whether the items are just what the last stage stores."""
+        """Return whether the flow is exactly the output of the last stage, and that is a
+        shuffle."""
         if not self.stages or flow.feeds != (Feed(StageInput(len(self.stages))),):
             return False
         return isinstance(self.stages[-1].output, plan.Shuffle)
 
     def _plan_step(self, step: steps.Step, inputs: list[Flow]) -> Flow:
-        """Return the flow of a step's items, and add the stages that have to end before it."""
+        """Return the flow of a step's items, adding any stages that must finish first."""
         if isinstance(step, steps.ReadStep):
             self._steps_so_far += step.replaces
             numbers = (self._sources.setdefault(data, len(self._sources)) for data in step.sources)
@@ -219,7 +229,8 @@ class _Planner(StageBuilder):
             case steps.ReduceStep():
                 return self.cut(flow, step, plan.ReduceGroups(step.reduce, step.combine))
             case steps.DistinctStep():
-                # The form is a part of cache keys, so the stable plan keeps the released one.
+                # The operation's purpose is part of cache keys, so the stable plan keeps the value
+                # that earlier releases used.
                 keying = plan.KeyItems(step.key, "distinct" if self.is_stable else "unique")
                 flow = self.add(flow, step, keying)
                 return self.cut(flow, step, plan.FirstOfGroups())
@@ -233,11 +244,14 @@ class _Planner(StageBuilder):
         ).add_stages(*inputs)
 
     def _plan_rebalance(self, step: steps.Step, flow: Flow) -> Flow:
-        """Store the items. If that is ruled out, still let each of them fail alone."""
-        if self._is_preview:  # storing would read all the input
+        """Store the items. If that is not possible, still let each item be skipped on its own."""
+        if self._is_preview:
+            # A preview must not store the items, because that would read the whole input.
             feeds = (Feed(feed.input, self._with_border(feed.operations)) for feed in flow.feeds)
             return flow._replace(feeds=tuple(feeds))
-        if flow.is_fresh_group:  # its items need not pickle, and cache keys have all its steps
+        if flow.is_fresh_group:
+            # Keep the steps on groups in their stage and only mark a boundary: the items there need
+            # not be picklable, and cache keys include all of the stage's steps.
             index = flow.feeds[0].input.stage - 1
             output = self.stages[index].output
             assert isinstance(output, plan.CollectGroups)
@@ -270,15 +284,15 @@ class _Planner(StageBuilder):
         return self.add(flow, step, operation)
 
     def _store_for_calls(self, flow: Flow, step: steps.Step, call: plan.CallItems) -> Flow:
-        """Return the output of one stage, with an item for each call."""
+        """Return a flow that reads a single stage's output, with one item per call."""
         if call.batch_size and not call.policy.dedupe:
             batches = self.add(flow, step, plan.MapBatches(plan.keep_batch, call.batch_size))
             names = (*flow.names, f"batches for {step.name}")
             stored = self.store(batches._replace(names=names))
             if not self.is_stable or call.batch_size == 1:
                 return stored
-            # Cut the batches again by their content, so that one new item does not shift all later
-            # batches, whose cached answers would then be useless.
+            # Split the batches again by content. Otherwise one new item would shift all later
+            # batches, and invalidate their cached results.
             helper = steps.Step(steps.HELPER, step.place, ())
             recut = self.add(stored, helper, plan.RecutBatches(call.batch_size))
             return self.add_stage(recut._replace(names=names[-1:]), plan.StoreItems())
@@ -289,7 +303,7 @@ class _Planner(StageBuilder):
         return self.add_stage(flow, plan.StoreItems(with_origins=not flow.follows_batch))
 
     def _add_to_group(self, flow: Flow, step: steps.Step, operation: ItemOperation) -> Flow:
-        """Let the reduce tasks that make the groups also run the operation."""
+        """Fuse an operation into the reduce tasks that build the groups."""
         index = flow.feeds[0].input.stage - 1
         stage = self.stages[index]
         assert isinstance(stage.output, plan.CollectGroups)
@@ -299,13 +313,13 @@ class _Planner(StageBuilder):
         return flow._replace(is_fresh_group=len(operations) < FUSED_MAX)
 
     def _plan_sort_of_best(self, step: steps.SortStep, flow: Flow, count: int) -> Flow:
-        """Plan a sort before a limit: each task passes on only its ``count`` best items."""
+        """Plan a sort that precedes a limit. Each task outputs only its ``count`` best items."""
         flow = self.add(flow, step, plan.KeyItems(step.key, "top"))
         flow = self.cut(flow, step, plan.StoreBest(count, step.reverse), f"best of {step.name}")
         return self.add(self._plan_sort(step, flow, 0), step, plan.MapItems(plan.drop_key))
 
     def _plan_sort(self, step: steps.SortStep, flow: Flow, key: plan.ItemKey) -> Flow:
-        """Plan two stages: one stores and samples the keys, and one shuffles them by ranges."""
+        """Plan a sort as two stages: store and sample the keys, then shuffle by key range."""
         flow = self.add(flow, step, plan.KeyItems(key, "sort"))
         flow = self.cut(flow, step, plan.StorePairs(), f"keys of {step.name}")
         self.pack_last_stage(True)
@@ -315,10 +329,10 @@ class _Planner(StageBuilder):
 
 
 def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
-    """Let a plan that ends with steps on groups end with a stage that only passes their items on.
+    """If a plan ends with steps on groups, append a stage that only forwards their items.
 
-    The cache keeps neither a last stage nor the work of single reduce tasks, so without this the
-    steps would run every time.
+    The cache stores neither a last stage nor the work of individual reduce tasks, so these steps
+    would otherwise run every time.
     """
     stages = planned.stages
     output = stages[-1].output
@@ -331,7 +345,7 @@ def with_stored_groups(planned: PipelinePlan) -> PipelinePlan:
 def _find_limits(
     ordered: list[steps.Step], consumers: Counter[steps.Step]
 ) -> dict[steps.Step, int]:
-    """Return the steps of which only a few first items are needed, each with that number."""
+    """Return the steps whose output is needed only up to a small limit, mapped to that limit."""
     limits: dict[steps.Step, int] = {}
     for step in reversed(ordered):
         if isinstance(step, steps.LimitStep):

@@ -11,8 +11,8 @@ A name can refer to a column with a different name: another spelling, the column
 other side. Columns are therefore kept or omitted by their *stem*, which all these names share.
 
 A source is told which columns to omit rather than which to read, so a column that only some files
-have is still read. If a step names a column that its rows lack, it receives all columns, so that
-its error can list them.
+have is still read. If a step names a column that is missing from its rows, it receives all columns,
+so that its error can list them.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _SELECT_FIRST = "to read fewer, put select(…) with the columns that you need b
 _NAME_COLUMNS = f'{_SELECT_FIRST}, or let its function use the row only as in row["name"]'
 
 Need = dict[KeyPath, tuple[str, str]]
-"""The parts of items that can be seen, each with a step that sees it, and how to avoid that."""
+"""Maps each used path in an item to the step that uses it and a hint on how to avoid that."""
 
 _KEEPING_STEPS = (steps.SampleStep, steps.ConcatStep, steps.RebalanceStep, steps.LimitStep)
 _KEEPING_COLUMNS = (MergeRows, rows.AssignColumns, rows.WithoutColumns, rows.RenameColumns)
@@ -56,12 +56,14 @@ _STORING_STEPS = (steps.JoinStep, steps.SortStep, steps.DistinctStep)
 
 
 class PrunedSource(PipelineSource):
-    """A table without some of its columns, for one run. All state is that of the whole table.
+    """A view of a table source that omits some columns, for one run.
+
+    All state is shared with the underlying source.
 
     Args:
         note: lines for ``explain``.
-        whole_for: if given, only some feeds leave the columns out; it says why.
-        skips: whether bad rows are read again, so that the input has to keep all columns.
+        whole_for: the reason why only some feeds omit the columns, or "" if all do.
+        skips: whether bad rows are reread in full, which requires the input to keep all columns.
     """
 
     def __init__(
@@ -103,11 +105,11 @@ class PrunedSource(PipelineSource):
 def prune_columns(
     last: Step, action: Step, *, shows_items: bool, whole_for: str, skips: bool = False
 ) -> Step:
-    """Return a step with the same items as ``last``, as far as the action can see them.
+    """Return a step equivalent to ``last`` that omits the columns that the action cannot observe.
 
     Args:
-        shows_items: whether the action's result depends on more than the number of the items.
-        whole_for: the reason why stored rows have to stay whole, or "".
+        shows_items: whether the action's result depends on more than the number of items.
+        whole_for: the reason why stored rows must keep all columns, or "".
         skips: whether bad records are skipped.
     """
     ordered = steps.in_running_order(last)
@@ -118,13 +120,13 @@ def prune_columns(
 
 
 def ends_rows(step: Step) -> bool:
-    """Whether the results of a map have only those columns of its items that it sees itself."""
+    """Return whether a map's output contains only the input columns that the map itself reads."""
     function = step.function
     return not isinstance(function, _KEEPING_COLUMNS) and _find_union(step) is None
 
 
 def list_copied_sources(last: Step) -> list[steps.SourceFacts]:
-    """Return the sources whose whole rows can be in the items of a step."""
+    """Return the sources whose whole rows can appear in the items of ``last``."""
     ordered = steps.in_running_order(last)
     pruner = _Pruner(ordered, whole_for="", skips=False)
     copied = {last}
@@ -148,7 +150,7 @@ class _Pruner:
 
     @cached_property
     def _columns(self) -> dict[Step, ColumnNames]:
-        """The columns of each step, as far as they come from tables; () if they are unknown."""
+        """The column names of each step that derives from tables, or () if they are unknown."""
         known: dict[Step, Schema] = {
             read: UNKNOWN for read in self._reads if not all(map(_is_table, read.sources))
         }
@@ -156,12 +158,13 @@ class _Pruner:
 
     @cached_property
     def _unions(self) -> dict[Step, RowUnion]:
-        """The maps that pass columns on, in a union of rows."""
+        """The map steps that pass columns through by building a union of rows."""
         operations = (step.item_operation for step in self._steps)
         if any(isinstance(one, plan.CallItems) and one.policy.dedupe for one in operations):
             return {}  # with fewer columns, more items would be equal and share a call
         unions: dict[Step, RowUnion] = {}
-        dicts: dict[Step, set[KeyPath]] = {}  # the parts of its items that are dicts, or None
+        # For each step, the paths in its items that are known to hold a dict or None.
+        dicts: dict[Step, set[KeyPath]] = {}
         for step in self._steps:
             inputs = [dicts[earlier] for earlier in step.inputs]
             if (union := _find_union(step)) is not None and union.operands <= inputs[0]:
@@ -190,25 +193,28 @@ class _Pruner:
                 self.needs[earlier].update(need)
 
     def is_seen(self, step: Step, name: str) -> bool:
-        """Whether later steps can see a column of a step's rows."""
+        """Return whether later steps can use the column ``name`` of a step's rows."""
         need = self.needs[step]
         return not all(map(_is_column, need)) or name not in _choose_unseen(["", name], need)
 
     def can_copy(self, step: Step) -> bool:
-        """Whether the items of a step can contain whole rows of its inputs."""
+        """Return whether a step's items can contain whole rows of its inputs."""
         if _keeps_items(step) or not ends_rows(step):
             return True
         paths = self._find_paths(tuple(self._list_keys(step, 0)))
-        return any(str not in map(type, path) for path in paths)  # a number can be a side of a pair
+        # An integer index can select a whole row from a pair.
+        return any(str not in map(type, path) for path in paths)
 
     def _pass_need(self, step: Step, need: Need) -> list[Need]:
-        """Return what later steps can see of each input of a step."""
+        """Propagate the need of later steps back to each input of ``step``."""
         if isinstance(step, steps.JoinStep):
             if step.how in ("semi", "anti"):
                 return [need, {}]
             return [dict(_of_side(need, side)) for side in (0, 1)]
         function = step.function
-        if isinstance(function, rows.RenameColumns):  # its error needs a column of a new name
+        if isinstance(function, rows.RenameColumns):
+            # Keep any column that already has one of the new names, so that rename can report the
+            # conflict.
             need = {**{(name,): (step.name, "") for name in function.new_names}, **need}
         if step in self._unions or isinstance(function, _KEEPING_COLUMNS):
             parts = self._unions[step].parts if step in self._unions else [()]
@@ -217,7 +223,7 @@ class _Pruner:
         return [need if _keeps_items(step) else {} for _ in step.inputs]
 
     def _find_own_need(self, step: Step, side: int) -> Need:
-        """Return what a step itself can see of one of its inputs."""
+        """Return the paths that a step itself reads from one of its inputs."""
         function = step.function
         keys = self._list_keys(step, side)
         if step in self._unions:
@@ -251,7 +257,8 @@ class _Pruner:
         return [step.function if is_call or takes_items else None]
 
     def _runs_earlier(self, step: Step) -> bool:
-        """Whether a step is here only for ``explain``, and gets whole items in a job of its own."""
+        """Return whether a step is kept only for ``explain``, and really runs as a separate job on
+        whole items."""
         if not isinstance(step, steps.LimitStep):
             return step.name == "persist()"
         from map_reduce.client.pipeline.upstream_runs import runs_earlier
@@ -275,7 +282,8 @@ class _Pruner:
             yield from self._functions.find(key)
 
     def _need_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
-        """Return what the error for a name needs, if the rows at this path can lack it."""
+        """Return the columns needed for the error message if the rows at ``path`` have no
+        ``name``."""
         known = self._find_columns(step)
         if any(find_name(part, known) for part in _list_prefixes(name)):
             return {}
@@ -292,11 +300,13 @@ class _Pruner:
         return self._columns[step]
 
     def rewrite(self) -> Step:
-        # Further steps would change keys of the cache, and the items that bad records show.
+        # If rows must stay whole, do not insert steps that drop columns. They would change cache
+        # keys, and the items shown in bad records.
         narrows = not self._whole_for
         sources = self._prune_sources()
         new: dict[Step, Step] = {}
-        gone: dict[Step, set[str]] = {}  # the columns that its rows no longer have
+        # For each step, the columns that have already been dropped from its rows.
+        gone: dict[Step, set[str]] = {}
         for step in self._steps:
             if isinstance(step, steps.ReadStep):
                 own = tuple(sources.get(source, source) for source in step.sources)
@@ -319,7 +329,7 @@ class _Pruner:
         return new[self._steps[-1]]
 
     def _list_unseen(self, step: Step, need: Need, gone: set[str]) -> tuple[str, ...]:
-        """Return the columns that the rows of a step still have, and that nothing needs."""
+        """Return the columns that are still in a step's rows but are not needed."""
         if not all(map(_is_column, need)):
             return ()
         names = [name for name in self._columns[step] if name not in gone]
@@ -354,7 +364,8 @@ def _find_union(step: Step) -> RowUnion | None:
 
 
 def _keeps_items(step: Step) -> bool:
-    """Whether a step that is no join passes items on as they are, or with a declared column."""
+    """Return whether a non-join step passes items through unchanged, or only fills a declared
+    column."""
     is_keeping = isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
     return is_keeping or step.is_filter or step.called_columns is not None
 
@@ -364,12 +375,12 @@ def _is_table(source: steps.SourceFacts) -> bool:
 
 
 def _is_column(path: KeyPath) -> bool:
-    """Whether a path into a row leaves the row's other columns unseen."""
+    """Return whether a path selects a single named column of a row."""
     return bool(path) and not isinstance(path[0], int)
 
 
 def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]:
-    """Yield the need of one side of pairs. A name finds a column on both sides."""
+    """Yield the part of a need that applies to one side of a pair. Names apply to both sides."""
     for path, by in need.items():
         if not path or not isinstance(path[0], int):
             yield path, by
@@ -378,7 +389,7 @@ def _of_side(need: Need, side: int) -> Iterator[tuple[KeyPath, tuple[str, str]]]
 
 
 def _choose_unseen(names: Iterable[Any], need: Need) -> tuple[str, ...]:
-    """Return the names that no path can mean. One always stays, so that no row is empty."""
+    """Return the names that no needed path can refer to. One is always kept, so no row is empty."""
     stems = _find_stems(need)
     names = [*names]
     unseen = tuple(name for name in names if isinstance(name, str) and _stem(name) not in stems)
@@ -400,13 +411,13 @@ def _stem(name: str) -> str:
 
 
 def _stores(step: Step, side: int) -> bool:
-    """Whether a step can store the items of an input."""
+    """Return whether a step might store the items of the given input."""
     is_only_keys = side == 1 and step.join_kind in ("semi", "anti")
     return isinstance(step, _STORING_STEPS) and not is_only_keys
 
 
 def _is_fused(step: Step) -> bool:
-    """Whether one more operation after this step needs no further stage."""
+    """Return whether an operation can be appended to this step without adding a stage."""
     is_call = isinstance(step.item_operation, plan.CallItems)
     return isinstance(step, steps.ItemStep | steps.JoinStep) and not is_call
 

@@ -1,4 +1,4 @@
-"""Decides which operations run in the reduce tasks of the shuffle before them.
+"""Decides which operations are fused into the reduce tasks of the preceding shuffle.
 
 These operations also stay in their feeds, to handle the items that the tasks defer
 (``execution/pipeline/later_steps.py``).
@@ -14,8 +14,11 @@ from map_reduce import reducers
 from map_reduce.execution.pipeline import plan
 
 ITEMS_MIN = 200
-"""A reduce task with fewer items defers them all. It would save nothing, and all other workers
-would wait for its first slow item."""
+"""Minimum number of items for which a reduce task runs the fused operations itself.
+
+With fewer items, it defers them all. Fusion would save nothing, and all other workers would have
+to wait for the task's first slow item.
+"""
 
 _EXPANDING = (plan.FlatMapItems, plan.ApplyReadyMade)
 _FUNCTIONS = (plan.MapItems, plan.FilterItems, *_EXPANDING)
@@ -23,7 +26,7 @@ _KEYS = (plan.KeyItems, plan.KeyForJoin)
 
 
 def with_later_steps(pipeline: plan.PipelinePlan, only_joins: bool = False) -> plan.PipelinePlan:
-    """Return the plan with operations in its reduce tasks, or only in those of its joins."""
+    """Fuse later operations into the reduce tasks of all shuffles, or only of joins."""
     kind = plan.JoinGroups if only_joins else plan.Shuffle
     stages = (
         _extend(stage, number, pipeline) if isinstance(stage.output, kind) else stage
@@ -34,7 +37,9 @@ def with_later_steps(pipeline: plan.PipelinePlan, only_joins: bool = False) -> p
 
 def _extend(stage: plan.PlannedStage, number: int, whole: plan.PipelinePlan) -> plan.PlannedStage:
     if isinstance(stage.output, plan.CollectGroups):
-        return stage  # the planner has given groups their operations, since they can be too large
+        # The planner has already fused operations into group stages, because groups can be too
+        # large to store.
+        return stage
     readers = [
         (feed, later.output)
         for later in whole.stages
@@ -61,19 +66,24 @@ def _extend(stage: plan.PlannedStage, number: int, whole: plan.PipelinePlan) -> 
 
 
 def _is_read_twice(feeds: list[plan.Feed]) -> bool:
-    """After ``a.concat(a)``, each copy of an item needs its own call. The feeds of a join differ in
-    their conditions, and only one of them is read."""
+    """Return whether two feeds read the same input under the same condition.
+
+    After ``a.concat(a)``, each copy of an item needs its own call. The feeds of a join do not
+    count, because their conditions differ, and only one of them is read.
+    """
     return len({feed.input for feed in feeds}) < len(feeds)
 
 
 def _can_move(same: tuple[plan.ItemOperation, ...], shuffle: plan.StageOutput) -> bool:
-    """Whether all feeds have this operation next, and a reduce task can run it."""
+    """Return whether all feeds have the same next operation, and a reduce task can run it."""
     first = same[0]
     if any(
         operation.label != first.label or type(operation) is not type(first) for operation in same
     ):
         return False
-    if isinstance(shuffle, plan.SortGroups) and shuffle.reverse:  # its output is turned round
+    if isinstance(shuffle, plan.SortGroups) and shuffle.reverse:
+        # The task's output is reversed, so only operations with at most one result per item can be
+        # fused.
         return isinstance(first, (plan.MapItems, plan.FilterItems, *_KEYS))
     return isinstance(first, _FUNCTIONS + _KEYS)
 
@@ -81,8 +91,11 @@ def _can_move(same: tuple[plan.ItemOperation, ...], shuffle: plan.StageOutput) -
 def _pickles_items(
     rest: tuple[plan.ItemOperation, ...], output: plan.StageOutput, expands: bool
 ) -> bool:
-    """Whether the next stage stores the items too, or needs only their number. Otherwise they need
-    not pickle, or can be far more than that stage keeps, or be frames whose types a file keeps."""
+    """Return whether the next stage would pickle the items anyway, or needs only their number.
+
+    Otherwise fusion is unsafe: the items might be unpicklable, far more numerous than what that
+    stage keeps, or data frames whose types a saved file must preserve.
+    """
     if not all(isinstance(operation, plan.KeyForJoin) for operation in rest):
         return False
     if isinstance(output, plan.StoreItems):

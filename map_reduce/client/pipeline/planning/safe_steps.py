@@ -1,10 +1,10 @@
-"""Proves that no row of a table can turn out bad after it was stored or joined.
+"""Proves that no table row can become a bad record after it has been stored or joined.
 
-A bad record is shown whole, and limits count the records of each stage. So the columns that are
-stored, and the side that a join broadcasts, can show in the bad records of a run. They cannot if
-the steps from there to the next aggregate are *safe*: they only name columns that all rows have,
-and their keys and the cells that they save are simple values. Then ``on_bad_record`` needs no plan
-of its own.
+A bad record is shown in full, and limits on bad records are counted per stage. A run's bad records
+can therefore reveal which columns were stored, and which side of a join was broadcast. That is
+impossible if the steps from there to the next aggregate are *safe*: they refer only to columns
+that all rows have, and their keys and saved cells are simple values. In that case,
+``on_bad_record`` does not need a special plan.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from map_reduce.util.column_usage import FunctionNeeds
 from map_reduce.util.schema import Schema
 
 STEPS_MAX = FUSED_MAX // 4
-"""With more steps, the planner could store rows only to end a long stage."""
+"""Maximum number of steps for which the proof is attempted.
+
+With more steps, the planner might store rows merely to split a long stage.
+"""
 
 _TABLE_FORMATS = ("csv", "jsonl", "parquet")
 _SIMPLE_TYPES = ("bool", "bytes", "date", "datetime", "Decimal", "float", "int", "str")
@@ -33,7 +36,7 @@ _FUSED = (plan.MapItems, plan.FilterItems, plan.FlatMapItems)
 
 
 class _Use(NamedTuple):
-    """A key or a value that is taken from the items of a step."""
+    """A key or value that is read from the items of ``step``."""
 
     step: Step
     source: Any
@@ -41,15 +44,16 @@ class _Use(NamedTuple):
 
 
 def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
-    """Whether some rows are stored or joined, and no later step can fail for one of them.
+    """Return whether rows are stored or joined, and no later step can fail on any of them.
 
     Args:
-        output: that of the action; None if the action has operations, which can fail.
+        output: the action's output, or None if the action has operations, which can fail.
     """
     ordered = steps.in_running_order(last)
     consumers = Counter(earlier for step in ordered for earlier in step.inputs)
     stored: set[Step] = set()
-    reduced: set[Step] = set()  # their items no longer show any row
+    # The steps whose items no longer reveal any input row.
+    reduced: set[Step] = set()
     uses: list[_Use] = []
     for step in ordered:
         if step.inputs and reduced.issuperset(step.inputs) and not step.join_kind:
@@ -76,12 +80,13 @@ def are_stored_rows_safe(last: Step, output: plan.StageOutput | None) -> bool:
 
 
 def _adds_empty_group(step: Step) -> bool:
-    """Whether it is a part of an ``aggregate`` without a key."""
+    """Return whether the step adds the empty group of an ``aggregate`` without a key."""
     return isinstance(step, steps.ConcatStep) and step.is_part
 
 
 def _list_uses(step: Step) -> Iterator[_Use]:
-    """Yield what a step takes from its items. The source None stands for anything."""
+    """Yield the keys and values that a step reads from its items. A source of None means
+    anything."""
     function = step.function
     earlier = step.inputs[0]
     keys: tuple[Any, ...] = ()
@@ -109,8 +114,10 @@ def _list_uses(step: Step) -> Iterator[_Use]:
 
 
 def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
-    """Whether all rows have the named columns, with simple values if these are needed.
-    ``format`` is the one in which they are saved, or empty."""
+    """Return whether all rows have the used columns, with simple values where required.
+
+    ``format`` is the format in which the rows are saved, or "" if they are not saved.
+    """
     before = {step for use in uses for step in steps.in_running_order(use.step)}
     sent = (part for step in ordered for part in (step.item_operation, *step.keys_and_reducers))
     functions = FunctionNeeds(sent)
@@ -121,7 +128,8 @@ def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
         column = find_schema(step, known).by_name.get(name)
         if column is None or (must_be_simple and column.type not in _SIMPLE_TYPES):
             return False
-        # A text file cannot hold all bytes, and Parquet cannot hold all numbers of a text file.
+        # Text formats cannot represent arbitrary bytes, and Parquet cannot represent every number
+        # from a text file.
         is_unbounded = column.type in ("Decimal", "int") and not column.arrow
         if format and (is_unbounded if format == "parquet" else column.type == "bytes"):
             return False
@@ -130,7 +138,7 @@ def _all_rows_have(uses: list[_Use], ordered: list[Step], format: str) -> bool:
 
 
 def _can_break_schema(step: Step, functions: FunctionNeeds) -> bool:
-    """Whether some of its rows can differ from its known columns."""
+    """Return whether some of a step's rows might not match its inferred schema."""
     if isinstance(step, steps.ReadStep):
         return len(step.sources) != 1 or not step.sources[0].is_table
     if isinstance(step, steps.ConcatStep):
@@ -139,5 +147,5 @@ def _can_break_schema(step: Step, functions: FunctionNeeds) -> bool:
     called = (
         function.sources if isinstance(function, rows.NewColumns) else [function] * step.is_filter
     )
-    # A function that gets hold of the whole row can change it.
+    # A function that receives the whole row could modify it.
     return any(() in functions.find(one) for one in called if callable(one))

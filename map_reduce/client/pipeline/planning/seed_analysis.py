@@ -36,7 +36,7 @@ from map_reduce.util.harmless import HarmlessValues, Reach
 from map_reduce.util.schema import Schema
 
 ROW_COUNT_DIGITS = 10
-"""The number of extra digits that a sum of billions of values can need."""
+"""Number of extra digits that a sum of billions of values can need."""
 
 _OWN_FUNCTIONS = (counter, folding.fold, folding.with_one_key)
 _COUNTING = (reducers.count, reducers.count_distinct)
@@ -50,11 +50,11 @@ _UNKNOWN = object()
 
 
 class SeedNeeds:
-    """The proofs for the steps of one pipeline, which are given in their running order.
+    """Determines which steps of a pipeline need seeding. The steps must be in execution order.
 
     Attributes:
-        harmless: the steps whose functions can draw only through their items.
-        deterministic: those that cannot draw at all.
+        harmless: the steps whose functions can draw random numbers only through their items.
+        deterministic: the steps that cannot draw random numbers at all.
     """
 
     def __init__(self, ordered: list[Step]) -> None:
@@ -79,10 +79,10 @@ class SeedNeeds:
                     self.deterministic.add(step)
 
     def ignores_order(self, step: steps.ReduceStep) -> bool:
-        """Whether a reduction gives the same keys and values for any order of its items.
+        """Return whether a reduction gives the same keys and values for any order of its items.
 
-        Ints and floats are added exactly, but Decimals are rounded at each addition. A minimum is
-        the first of equal values, such as 0.0 and -0.0.
+        Ints and floats are added exactly, but Decimals are rounded at each addition. A minimum
+        depends on the order, because it is the first of several equal values, such as 0.0 and -0.0.
         """
         if step not in self.deterministic or step.combine not in (None, step.reduce):
             return False
@@ -96,11 +96,14 @@ class SeedNeeds:
         )
 
     def _has_identical_keys(self, step: steps.ReduceStep, earlier: list[Step]) -> bool:
-        """Whether equal keys cannot be told from each other, unlike 1 and 1.0, or 0.0 and -0.0.
-        A group gets the first of its keys."""
+        """Return whether equal keys are indistinguishable, unlike 1 and 1.0, or 0.0 and -0.0.
+
+        This matters because a group takes the first of its equal keys.
+        """
         pairing = step.inputs[0]
         if isinstance(pairing, steps.ConcatStep) and pairing.is_part:
-            return True  # an aggregate without a key
+            # This is an aggregate without a key.
+            return True
         function = pairing.function
         if not isinstance(function, rows.KeyAndValues):
             return False
@@ -113,7 +116,8 @@ class SeedNeeds:
         return all(type(name) is str and types.get(name) in _IDENTICAL_IF_EQUAL for name in names)
 
     def _gives_exact_sums(self, ordered: list[Step]) -> bool:
-        """Whether the only Decimals that some steps can give are short cells of their files."""
+        """Return whether all Decimals from these steps are file cells short enough to sum
+        exactly."""
         decimals = []
         for source in steps.list_sources(ordered):
             if (own := _list_decimal_types(source)) is None:
@@ -130,7 +134,7 @@ class SeedNeeds:
         )
 
     def _computes(self, step: Step) -> bool:
-        """Whether a step can do more than to pick values from its items."""
+        """Return whether a step can compute new values, rather than only select them from items."""
         classes, codes = self.harmless[step]
         if isinstance(step, steps.ReduceStep) or not _CALLABLES.isdisjoint(classes):
             return True
@@ -138,7 +142,7 @@ class SeedNeeds:
 
 
 def list_functions(step: Step) -> tuple[Any, ...]:
-    """Return the function of a step, its keys and its reducers. Those that it lacks are None."""
+    """Return a step's function, keys and reducers. Each is None if the step does not have it."""
     return step.function, *step.keys_and_reducers
 
 
@@ -147,7 +151,7 @@ def _has_calls_or_batches(step: Step) -> bool:
 
 
 def _list_reducers(reducer: Any) -> list[Any]:
-    """Return the reducers of which one consists."""
+    """Flatten a composite reducer into a list of its component reducers."""
     if type(reducer) is FiguresReducer:
         return [part for figure in reducer.figures for part in _list_reducers(figure.reducer)]
     if type(reducer).__module__ == reducers.as_reducer.__module__:
@@ -156,8 +160,10 @@ def _list_reducers(reducer: Any) -> list[Any]:
 
 
 def open_library_value(value: Any) -> Iterable[Any] | None:
-    """Return the parts of a function of this library. That of another package is unknown, since
-    its state is not sent to the workers."""
+    """Return the components of a function or reducer from this library, or None for other values.
+
+    A function from another package counts as unknown, because its state is not sent to the workers.
+    """
     kind = type(value)
     if kind is FunctionType:
         owner = owning_module(value.__globals__)
@@ -190,12 +196,12 @@ def _list_data(ordered: list[Step]) -> list[Any]:
 
 
 def _has_stored_types(data: Any) -> bool:
-    """Whether each file of an input can have types of its own."""
+    """Return whether each file of an input stores its own column types."""
     return isinstance(data, files.Files) and not isinstance(data, _WITHOUT_TYPES)
 
 
 def _describe_items(source: steps.SourceFacts) -> Any:
-    """Return a value that is harmless only if the items of a source are."""
+    """Return a stand-in value that is harmless only if the source's items are harmless."""
     data = _get_data(source)
     if type(data).__module__ != files.__name__:
         return data if type(data) in (list, tuple, range) else _UNKNOWN
@@ -205,14 +211,16 @@ def _describe_items(source: steps.SourceFacts) -> Any:
 
 
 def _has_users_arrow_types() -> bool:
-    """Whether the cells of a table can be objects of the user's classes."""
+    """Return whether table cells can be instances of user-defined classes."""
     scalar = getattr(sys.modules.get("pyarrow"), "ExtensionScalar", None)
     return scalar is not None and any(map(is_user_class, scalar.__subclasses__()))
 
 
 def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
-    """Return Arrow's types of the Decimals that are read from files; None if they are unknown, or
-    if other numbers can have rounded sums."""
+    """Return the Arrow types of the decimal columns that are read from a source's files.
+
+    Return None if the types are unknown, or if sums of other columns might be rounded.
+    """
     data = _get_data(source)
     if not _has_stored_types(data):
         return []
@@ -230,13 +238,13 @@ def _list_decimal_types(source: steps.SourceFacts) -> list[Any] | None:
 
 
 def _have_exact_sums(decimals: list[Any]) -> bool:
-    """Whether the sum of any number of such Decimals fits the precision of the context."""
+    """Return whether summing Decimals of these types stays within the context's precision."""
     digits = max(kind.precision - kind.scale for kind in decimals)
     digits += max(0, *(kind.scale for kind in decimals))
     return bool(digits + ROW_COUNT_DIGITS <= getcontext().prec)
 
 
 def _only_inspects_items(step: Step) -> bool:
-    """Whether the results of a step's functions only choose, order or pair its items."""
+    """Return whether a step's functions only filter, order or pair its items."""
     is_filter = isinstance(step.item_operation, plan.FilterItems)
     return is_filter or isinstance(step, steps.JoinStep | steps.SortStep | steps.DistinctStep)

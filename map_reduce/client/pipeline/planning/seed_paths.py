@@ -1,30 +1,30 @@
-"""Rewrites the steps of a pipeline that has a seed or a sample, so that items carry their places.
+"""Rewrites the steps of a pipeline that has a seed or a sample, so that items carry seed paths.
 
-Tasks, partitions and stages depend on the cluster. A *place* depends only on the input and the
-steps, and no two items of a step have the same one:
+Tasks, partitions and stages depend on the cluster. A *seed path* (a "place" in stored names)
+depends only on the input and the steps, and no two items of a step have the same one:
 
 ======================================= =========================================================
-step                                    the place of each item
+step                                    the seed path of each output item
 ======================================= =========================================================
-``read``                                that of its record, or of its key for a job's results
-``map``, ``filter``, ``sample``,        that of the input item
+``read``                                the record's path, or the key's for a job's results
+``map``, ``filter``, ``sample``,        the input item's path
 ``sort``, ``distinct``, ``rebalance``,
 ``limit``
-``flat_map``                            that of the input item, plus its index in the results
+``flat_map``                            the input item's path, plus the index in the results
 ``concat``                              unchanged, but marked if it is from the second input
-``group_by``, ``count_by``,             that of its key
+``group_by``, ``count_by``,             the key's path
 ``reduce_by_key``
-``join``                                those of both input items
-``map_batches``                         its batch's, plus its index; without a seed, its position
+``join``                                the paths of both input items
+``map_batches``                         the batch's path plus the index; unseeded, the position
 ======================================= =========================================================
 
 The order after a shuffle also depends on the cluster. If a later step can observe that order, the
-items are first sorted by their places. Items carry their places only up to the last step that needs
-them, and the planner receives ordinary steps.
+items are first sorted by seed path. Items carry their seed paths only up to the last step that
+needs them, and the planner receives ordinary steps.
 
-A step that cannot draw random numbers needs no places, and an exact sum needs no particular order
-(``seed_analysis.py``). A stable plan (``compiler.py``) provides both anyway, because places and
-sorts are part of its cache keys.
+A step that cannot draw random numbers needs no seed paths, and an exact sum needs no particular
+order (``seed_analysis.py``). A stable plan (``compiler.py``) provides both anyway, because seed
+paths and sorts are part of its cache keys.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ if TYPE_CHECKING:
     from map_reduce.client.pipeline.planning.seed_analysis import SeedNeeds
 
 STEPS_BEFORE_PLACES_MAX = 20
-"""The maximum number of steps before records get their places. The planner always fuses these."""
+"""Maximum number of steps that run before seed paths are assigned. The planner always fuses these.
+"""
 
 _PLACED_OPERATIONS: dict[type, Any] = {
     plan.MapItems: plan.MapPlaced,
@@ -63,11 +64,12 @@ _PLACED_BY_KEY = (steps.GroupStep, steps.CountStep, steps.ReduceStep)
 
 
 class _Items(NamedTuple):
-    """The items of a step after the rewriting.
+    """The items of a rewritten step.
 
     Attributes:
+        is_placed: whether the items carry seed paths.
         is_ordered: whether their order is the same on any cluster.
-        concats: the most concats on a path from a source to here.
+        concats: the maximum number of ``concat`` steps on any path from a source to this step.
     """
 
     step: Step
@@ -77,7 +79,7 @@ class _Items(NamedTuple):
 
 
 def place_items(last: Step, options: Options, *, shows_order: bool) -> Step:
-    """Return a step with the same items as ``last``, whose random choices depend on places.
+    """Return a step equivalent to ``last``, whose random choices are derived from seed paths.
 
     Args:
         shows_order: whether the action's result depends on the order of the items.
@@ -101,7 +103,8 @@ class _Rewriter:
         self._find_needs()
 
     def _find_needs(self) -> None:
-        """Find the steps whose order must be fixed, and those whose items need places."""
+        """Find the steps that need a deterministic order, and the steps whose items need seed
+        paths."""
         for step in reversed(self._steps):
             if self._passes_order(step):
                 self._with_fixed_order.update(step.inputs)
@@ -116,14 +119,15 @@ class _Rewriter:
 
     @cached_property
     def _needs(self) -> SeedNeeds:
+        # Imported lazily, because a sample without a seed does not need it.
         from map_reduce.client.pipeline.planning.seed_analysis import (
-            SeedNeeds,  # late: samples do without
+            SeedNeeds,
         )
 
         return SeedNeeds(self._steps)
 
     def _is_seeded(self, step: Step) -> bool:
-        """Whether the functions of a step, if it has any, get a seeder."""
+        """Return whether a step's functions, if it has any, need a seeder."""
         return self._seed is not None and (self._is_cached or step not in self._needs.deterministic)
 
     def _make_seeder(self, step: Step) -> Seeder | None:
@@ -134,7 +138,7 @@ class _Rewriter:
         return (HarmlessSeeder if is_harmless else Seeder)(self._seed, self._names[step])
 
     def _passes_order(self, step: Step) -> bool:
-        """Whether the order of a step's inputs matters."""
+        """Return whether the order of a step's input items matters."""
         if isinstance(step, steps.CountStep | steps.JoinStep):
             return False
         if isinstance(step, steps.ReduceStep) and step in self._in_any_order:
@@ -147,7 +151,7 @@ class _Rewriter:
 
     @cached_property
     def _in_any_order(self) -> set[Step]:
-        """The reductions after a shuffle that need no sort."""
+        """The reductions that follow a shuffle but do not need sorted input."""
         if self._seed is None or self._is_cached:
             return set()
         return {
@@ -159,8 +163,11 @@ class _Rewriter:
         }
 
     def _sorts_inputs(self, step: Step) -> bool:
-        """Whether the order is fixed before this step. Plain steps leave that to a later one, so
-        that they can run on groups that are too large to be stored."""
+        """Return whether a step's inputs must be put into a deterministic order first.
+
+        Plain item steps defer the sort to a later step, so that they can run on groups that are too
+        large to store.
+        """
         is_plain = isinstance(step, steps.ItemStep) and not isinstance(
             step.operation, plan.CallItems | plan.MapBatches
         )
@@ -174,7 +181,7 @@ class _Rewriter:
         return step in self._with_places and not isinstance(step, _PLACED_BY_KEY)
 
     def _count_placed_inputs(self, step: Step) -> int:
-        """Return how many first inputs of a step need places."""
+        """Return how many of a step's inputs, counting from the first, need seed paths."""
         if not self._takes_places(step):
             return 0
         is_seeded = self._is_cached or self._is_seeded(step)
@@ -182,7 +189,7 @@ class _Rewriter:
 
     @cached_property
     def _sampled(self) -> set[Step]:
-        """The steps that lead to a sample."""
+        """The ``sample`` steps and all steps upstream of them."""
         found: set[Step] = {step for step in self._steps if isinstance(step, steps.SampleStep)}
         for step in reversed(self._steps):
             found.update(step.inputs if step in found else ())
@@ -194,7 +201,8 @@ class _Rewriter:
         return self._input(self._last, is_placed=False, is_ordered=self._shows_order).step
 
     def _input(self, step: Step, *, is_placed: bool, is_ordered: bool) -> _Items:
-        """Return the items of a step as another one needs them."""
+        """Return a step's items, sorted or stripped of seed paths as the consuming step
+        requires."""
         items = self._items[step]
         if is_ordered and not items.is_ordered:
             by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, False)
@@ -236,8 +244,10 @@ class _Rewriter:
         return _Items(new, is_placed, is_ordered, concats)
 
     def _can_precede_places(self, step: Step, placer: Step) -> bool:
-        """Whether a step can run on the records of a source before they get their places. The
-        reader then still knows each item's record, and a filter can drop rows early."""
+        """Return whether a step can run on a source's records before they get their seed paths.
+
+        The reader then still knows each item's record, and a filter can drop rows early.
+        """
         operation = placer.item_operation
         return (
             type(operation) is plan.PlaceRecords
@@ -269,7 +279,7 @@ class _Rewriter:
         return _Items(whole, True, needs_order or not _shuffles(step), len(parts) - 1)
 
     def _in_fixed_batches(self, step: Step, seeder: Seeder) -> Step:
-        """Return a step for ``map_batches`` whose batches do not end where tasks do."""
+        """Rewrite a ``map_batches`` step so that its batches are independent of task boundaries."""
         operation: Any = cast(steps.ItemStep, step).operation
         numbered = _apply(step.inputs[0], plan.NumberBatches(_batch_size(step)))
         groups = steps.GroupStep(steps.HELPER, step.place, (numbered,), 0)
@@ -290,7 +300,7 @@ class _Rewriter:
 
 
 def _take_places(step: Any, seeder: Seeder | None, concats: int, sides: int) -> Step:
-    """Return a step that does the same with items that have places, in its first ``sides``."""
+    """Return an equivalent step whose first ``sides`` inputs carry seed paths."""
     match step:
         case steps.SampleStep() if seeder is not None and not step.has_seed:
             seed = int.from_bytes(digest_text(seeder.name_call("")), "big")
@@ -315,23 +325,28 @@ def _take_places(step: Any, seeder: Seeder | None, concats: int, sides: int) -> 
 
 
 def create_first_seeder(seed: int, name: str) -> Seeder:
-    """Return the seeder that a step of this name has if it follows ``read``."""
+    """Return the seeder that a step with this name would get directly after ``read``."""
     read = steps.ReadStep("", "", (), ())
     step = Step(name, "", (read,))
     return Seeder(seed, _name_steps([read, step])[step])
 
 
 def _name_steps(ordered: list[Step]) -> dict[Step, str]:
-    """Give each step a name of its own. As far as possible, it depends only on the steps before it,
-    so that a step draws the same numbers for every action."""
+    """Give each step a unique name for seeding.
+
+    As far as possible, the name depends only on the preceding steps, so that a step draws the same
+    numbers for every action.
+    """
     lineages: dict[Step, str] = {}
     names = {}
     uses = Counter[str]()
     for step in ordered:
-        if step.name == steps.HELPER:  # it drops unseen columns, and must change no numbers
+        if step.name == steps.HELPER:
+            # This helper only drops unused columns, which must not change any random numbers.
             lineages[step], names[step] = lineages[step.inputs[0]], ""
             continue
-        own = "" if isinstance(step, steps.ReadStep) else step.name  # that of a read has paths
+        # Ignore the name of a read step, because it contains file paths.
+        own = "" if isinstance(step, steps.ReadStep) else step.name
         lineage = digest_text(" ".join((own, *map(lineages.__getitem__, step.inputs)))).hex()
         lineages[step] = lineage
         uses[lineage] += 1
@@ -340,7 +355,7 @@ def _name_steps(ordered: list[Step]) -> dict[Step, str]:
 
 
 def _calls_on_items(step: Step) -> bool:
-    """Whether a step calls a function of the user for each item."""
+    """Return whether a step calls a user function for each item."""
     if isinstance(step, steps.ItemStep):
         is_own = isinstance(step.operation, plan.ApplyReadyMade | plan.SampleItems)
         return not is_own and step.name != steps.HELPER
@@ -349,20 +364,22 @@ def _calls_on_items(step: Step) -> bool:
 
 
 def _only_filters(step: Step) -> bool:
-    """Whether a step is a join that gives items of its left side."""
+    """Return whether a step is a semi or anti join, which only filters its left side."""
     return step.join_kind in ("semi", "anti")
 
 
 def _shuffles(step: Step) -> bool:
-    """Whether a step gives its items in an order that depends on the cluster."""
+    """Return whether the order of a step's output depends on the cluster."""
     if isinstance(step, steps.ReadStep):
         return any(source.is_unordered for source in step.sources)
     return isinstance(step, (*_PLACED_BY_KEY, steps.DistinctStep, steps.JoinStep))
 
 
 def _batch_size(step: Step) -> int:
-    """Return the size of a ``map_batches``, and 0 for other steps. With ``dedupe`` it is 0 too,
-    since each item keeps its place."""
+    """Return the batch size of a ``map_batches`` step, or 0 for any other step.
+
+    With ``dedupe`` the result is also 0, because each item keeps its own seed path.
+    """
     operation = step.item_operation
     if isinstance(operation, plan.MapBatches):
         return operation.size

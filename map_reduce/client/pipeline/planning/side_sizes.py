@@ -13,8 +13,10 @@ ITEM_BYTES = 100
 REDUCED_SHARE = 0.1
 
 FILTERED_SHARE = 1 / 3
-"""What a filter is taken to keep. If it keeps more, a join can store its larger side for nothing,
-which can double its time."""
+"""Assumed fraction of items that a filter keeps.
+
+If a filter keeps more, a join may store its larger side needlessly, which can double its run time.
+"""
 
 _SHUFFLING = (
     steps.CountStep,
@@ -35,13 +37,16 @@ _IN_ANY_ORDER = (
 
 
 def sum_input_bytes(last: steps.Step) -> float:
-    """Return the size of all data that a step's items are made from."""
+    """Return the total size of all sources from which a step's items are derived."""
     return sum(map(_count_read_bytes, steps.in_running_order(last)))
 
 
 def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
-    """Return the size of a step's items, in the unit of its files. A filter keeps that share, and
-    other functions count as neutral."""
+    """Estimate the size of a step's items, measured in bytes of input files.
+
+    A filter is assumed to keep ``filtered_share`` of its input, and other functions to keep the
+    size.
+    """
     sizes: dict[steps.Step, float] = {}
     for step in steps.in_running_order(last):
         inputs = [sizes[earlier] for earlier in step.inputs]
@@ -62,7 +67,8 @@ def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
 
 
 def has_flat_map(last: steps.Step) -> bool:
-    """Whether a ``flat_map`` follows the last reduce before a step, and can undo its reduction."""
+    """Return whether a ``flat_map`` follows the last reduction before ``last``, and could undo
+    it."""
     step = last
     while isinstance(step, steps.ItemStep):
         if isinstance(step.operation, plan.FlatMapItems):
@@ -72,8 +78,10 @@ def has_flat_map(last: steps.Step) -> bool:
 
 
 def is_surely_storable(last: steps.Step) -> bool:
-    """Whether a step's items can be pickled, as no function of the user has made a part of them
-    since they were read or shuffled."""
+    """Return whether a step's items are certain to be picklable.
+
+    They are if no user function has created any part of them since they were read or shuffled.
+    """
     storable: dict[steps.Step, bool] = {}
     for step in steps.in_running_order(last):
         storable[step] = isinstance(step, _SHUFFLING) or (
@@ -93,10 +101,10 @@ def _can_make_objects(step: steps.Step) -> bool:
 
 
 def find_seen_orders(ordered: list[steps.Step], shows_order: bool) -> set[steps.Step]:
-    """Return the steps whose order of items can show in the result, other than as that of groups.
+    """Return the steps whose item order can affect the result, apart from the order of groups.
 
     Args:
-        shows_order: whether the action shows the order of the last step.
+        shows_order: whether the action's result depends on the order of the last step.
     """
     seen = {ordered[-1]} if shows_order else set()
     for step in reversed(ordered):
@@ -123,10 +131,12 @@ def find_only_counted(ordered: list[steps.Step], *, counts_result: bool) -> set[
 
 def _ignores_order(step: steps.Step) -> bool:
     if isinstance(step, steps.SortStep):
-        return step.name == steps.HELPER  # it sorts by places, which have no ties
+        # A helper sort orders the items by seed path, and seed paths have no ties.
+        return step.name == steps.HELPER
     if not isinstance(step, steps.ReduceStep) or not isinstance(step.reduce, reducers.Reducer):
         return isinstance(step, steps.CountStep)
-    from map_reduce.reducers.figures import FiguresReducer  # late: few pipelines need it
+    # Imported lazily, because few pipelines need it.
+    from map_reduce.reducers.figures import FiguresReducer
 
     aggregates = step.reduce.figures if isinstance(step.reduce, FiguresReducer) else ()
     used = [aggregate.reducer for aggregate in aggregates] or [step.reduce]

@@ -1,8 +1,9 @@
-"""Decides what is skipped with a bad item of a joined row, a group, or a batch with ``per_item``.
+"""Decides which items are skipped along with a bad item of a joined row, group or batch.
 
-A limit counts such a record once. If its other items failed in a later stage, they would count
-again, and end a run that the limit allows. So under a limit they go on only if nothing there can
-reject them (``docs/decisions/0072-a-limit-counts-a-row-once.md``).
+This applies to batches only with ``per_item``. A limit on bad records counts such a record once. If
+its other items failed in a later stage, they would be counted again, and abort a run that is within
+the limit. With a limit, they therefore continue only if no later step can reject them
+(``docs/decisions/0072-a-limit-counts-a-row-once.md``).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _INFALLIBLE_FUNCTIONS = (plan.drop_key, plan.drop_contents, place_by_key, withou
 def mark_borders(
     pipeline: plan.PipelinePlan, options: Options, is_earlier_job: bool
 ) -> plan.PipelinePlan:
-    """Return the plan, in which the label of each border says how it treats a bad item.
+    """Return the plan, with each boundary operation labelled with its rule for bad items.
 
     Args:
         is_earlier_job: whether the plan ends at a ``persist`` or a ``limit``.
@@ -65,18 +66,19 @@ def mark_borders(
 
 
 def _find_fixed_rule(options: Options, is_earlier_job: bool) -> BorderRule | None:
-    """Return the rule for all borders, or None if it depends on the plan's later steps."""
+    """Return the rule for all boundaries, or None if it depends on the plan's later steps."""
     if options.separate_items is not None:
         return "open" if options.separate_items else "closed"
     if options.skip is None or options.skip.share == 1:
         return "open"
-    # The plan of an earlier job does not show the steps that follow it.
+    # The plan of an upstream job does not include the steps that follow it, so assume the worst.
     return "closed" if is_earlier_job else None
 
 
 def _is_border(operation: plan.ItemOperation) -> bool:
     if isinstance(operation, plan.CallItems):
-        # No release skips whole batches of with_column, so its items always fail alone.
+        # No release has skipped whole batches of with_column, so its items always fail
+        # individually.
         return operation.policy.per_item and operation.rule is None
     return isinstance(operation, plan.ProbeBroadcast) or isinstance(operation.label, BorderLabel)
 
@@ -102,7 +104,8 @@ def _choose_rule(stages: _Stages, number: int, in_reduce: bool) -> BorderRule:
 def _list_later_parts(stages: _Stages, number: int) -> Iterator[_Part]:
     """Yield the operations and outputs that the items of a stage can reach."""
     call = stages[number - 1].call
-    hands_out = isinstance(call, plan.CallOnce)  # the next stages only copy its answers
+    # With dedupe, the next stages only copy the call results to the duplicate items.
+    hands_out = isinstance(call, plan.CallOnce)
     reached = {number}
     for later, stage in enumerate(stages[number:], number + 1):
         for feed in stage.feeds:
@@ -120,8 +123,10 @@ def _list_later_parts(stages: _Stages, number: int) -> Iterator[_Part]:
 
 
 def _can_reject(part: _Part) -> bool:
-    """Whether it can make a bad record of an item. A sort that cannot compare two keys does not:
-    it fails whatever the limit is."""
+    """Return whether an operation or output can turn an item into a bad record.
+
+    A sort cannot: if two keys are incomparable, the job fails regardless of the limit.
+    """
     if isinstance(part, plan.CollectGroups):
         return any(map(_can_reject, part.operations))
     if isinstance(part, plan.StageOutput):
@@ -133,9 +138,13 @@ def _can_reject(part: _Part) -> bool:
 
 
 def _takes_totals(part: _Part) -> bool:
-    """Whether it treats all plain totals alike (``item_checks.py``), as it only names columns."""
+    """Return whether an operation or output treats all plain totals alike (``item_checks.py``).
+
+    That is the case if it only refers to columns by name.
+    """
     if isinstance(part, plan.WritePartitions):
-        return False  # not every plain value can name a folder
+        # Not every plain value is a valid folder name.
+        return False
     if isinstance(part, plan.StageOutput):
         return isinstance(part, plan.WriteFiles | plan.CountGroups)
     return not _has_user_function(astuple(part))

@@ -1,9 +1,9 @@
-"""Decides whether a job can begin with few tasks, however many slots there are.
+"""Decides whether a job can start with few tasks, regardless of the number of slots.
 
-Each task costs the script some milliseconds, and each slot in use a process. So small work begins
-with few tasks, which give back their rest if they prove long. But some results show where the tasks
-ended: a combiner of the user rounds its floats there, and a batch ends there. Such jobs keep tasks
-for every slot, so that their results stay what they are in all releases.
+Each task costs the script a few milliseconds, and each slot in use costs a process. A small job
+therefore starts with few tasks, which return their remaining work if they run long. However, some
+results depend on task boundaries: a user's combiner rounds floats there, and batches end there.
+Such jobs keep tasks for every slot, so that their results are the same as in earlier releases.
 """
 
 from __future__ import annotations
@@ -26,11 +26,15 @@ _ITEM_BY_ITEM = (
     plan.KeyItems,
     plan.NumberTies,
 )
-"""Joins are not among them: their order depends on a sample of keys from each task."""
+"""Operations whose results do not depend on task boundaries.
+
+Joins are excluded, because their order depends on a sample of keys from each task.
+"""
 
 
 def can_begin_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
-    """Whether the items of the result are the same for any tasks. Its parts are not."""
+    """Return whether the result's items, though not its parts, are independent of task
+    boundaries."""
     if options.cache or options.seed is not None or shows_borders(pipeline.stages):
         return False
     operations = (operation for stage in pipeline.stages for operation in stage.operations)
@@ -38,9 +42,11 @@ def can_begin_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
 
 
 def with_few_chunks(data: AnyInput) -> AnyInput:
-    """Let a short list or a remote table begin as a few tasks, unless the script uses
-    ``per_worker``. Nothing is given back during a set-up, so most workers would load their models
-    after the first ones."""
+    """Mark a short list or a remote table to start as a few tasks, unless ``per_worker`` is used.
+
+    A task cannot return work during worker setup, so most workers would load their models only
+    after the first workers had loaded theirs.
+    """
     module = sys.modules.get(PER_WORKER_MODULE)
     if not isinstance(data, ItemInput | FileInput) or (module and module.PerWorker.is_used):
         return data

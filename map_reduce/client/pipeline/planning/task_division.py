@@ -1,7 +1,7 @@
-"""Decides which map tasks of a pipeline idle slots can divide, and why the others stay whole.
+"""Decides which of a pipeline's map tasks can be divided among idle slots, and why others cannot.
 
-Dividing makes the boundaries of tasks depend on timing, so it is allowed only if neither the result
-nor a later run can see them (docs/decisions/0064-work-is-shared-by-time.md). Workers get only
+Dividing makes task boundaries depend on timing, so it is allowed only if neither the result nor a
+later run can observe them (docs/decisions/0064-work-is-shared-by-time.md). Workers receive only
 ``shared_stages``, and apply the rules of ``task_boundaries.py`` themselves.
 """
 
@@ -34,7 +34,7 @@ STATE = Reason(
     f"If it does not matter which worker gets which items, {PASS_OPTION} to read()",
 )
 
-# The option does not lift the next two rules, so the slow step needs a job of its own.
+# ``divide_by_time`` does not override the next two reasons, so the slow step needs a separate job.
 _SEPARATE_JOB = (
     f"If the result can tolerate that, add persist() after the slow step, and {PASS_OPTION} to "
     "read(). With the cache, collect() the items of that step and read() the list instead"
@@ -49,7 +49,7 @@ class Division(NamedTuple):
     Attributes:
         plan: the plan to submit.
         shared_stages, begins_small: as in ``PipelineProgram`` and ``StagePlan``.
-        reason: why the stages before the ``shared_stages`` are not shared.
+        reason: why the tasks of the stages before the last ``shared_stages`` are not divided.
     """
 
     plan: PipelinePlan
@@ -58,8 +58,10 @@ class Division(NamedTuple):
     reason: Reason | None
 
     def find_reason(self, progress: Progress | None = None) -> Reason | None:
-        """Return why the tasks of the running stage, or else of the first one, are not divided.
-        None if they are."""
+        """Return why the running stage's tasks are not divided, or None if they are.
+
+        If no stage is running, use the first stage.
+        """
         reported = enumerate(progress.stages if progress else ())
         running = next((index for index, stage in reported if stage.phase == "map"), 0)
         stages = self.plan.stages[running:]
@@ -69,7 +71,7 @@ class Division(NamedTuple):
 
 
 def decide_division(planned: Planned, options: Options, *, uses_engine: bool = False) -> Division:
-    """Return how the tasks of a plan are divided."""
+    """Decide which stages of a plan can have their tasks divided, and whether to start small."""
     plan = planned.plan
     if options.divide_by_time or planned.is_for_script or planned.has_loop:
         shared_stages = STAGES_MAX
@@ -84,12 +86,14 @@ def decide_division(planned: Planned, options: Options, *, uses_engine: bool = F
         shared_stages = 0
         reason = STATE
 
-    # Cache entries and bad records are counted in record batches.
+    # Cache entries and bad records are counted in record batches, so keep that unit if either is in
+    # use.
     if not options.cache and options.skip is None:
         plan = with_frames_as_records(plan, shared_stages)
 
-    # Beginning with few tasks is safe only if these can be divided when they prove long
-    # (docs/decisions/0065-small-work-begins-small.md). An engine's workers return no partitions.
+    # Starting with few tasks is safe only if they can be divided when they run long
+    # (docs/decisions/0065-small-work-begins-small.md). An engine's workers cannot return
+    # partitions.
     has_free_parts = planned.is_for_script or (options.divide_by_time and not planned.has_loop)
     can_widen = bool(shared_stages and has_free_parts) and not uses_engine
     return Division(plan, shared_stages, can_widen and can_begin_small(plan, options), reason)
@@ -102,8 +106,10 @@ def _count_shared_stages(save: SaveTarget) -> int:
     """
     if any(save.options.limits) or save.format == "parquet":
         return 0
-    if save.options.single_file:  # the script compresses it in any case, split by split
+    if save.options.single_file:
+        # The script compresses a single file itself, one split at a time.
         return STAGES_MAX if can_join_exactly(save.format) else 1
     if split_format(save.format)[1] and not save.has_private_workers:
-        return 0  # the nodes can have another version of the compressor than the script
+        # The nodes might have a different version of the compressor than the script.
+        return 0
     return int(can_join_exactly(save.format) and not save.is_url)
