@@ -158,14 +158,18 @@ def _run_passes(
         # The tuned plan must equal the plan of an uncached run, so hide the option from the passes.
         options = replace(options, cache=False)
     skips = options.skip is not None
-    reads_table = any(one.is_table for one in steps.list_sources(steps.in_running_order(last)))
+    reads_table = any(
+        source.is_table for source in steps.list_sources(steps.in_running_order(last))
+    )
     # Whether a row can still be skipped after a stage has stored it.
     can_skip_late = skips
     if skips and reads_table and not is_stable:
         from map_reduce.client.pipeline.planning.safe_steps import are_stored_rows_safe
 
         can_skip_late = not are_stored_rows_safe(last, None if operations else output)
-    has_default = any(plan.has_default(one.item_operation) for one in steps.in_running_order(last))
+    has_default = any(
+        plan.has_default(step.item_operation) for step in steps.in_running_order(last)
+    )
     # The reason why stored rows keep all their columns, or "" if they can be pruned.
     whole_for = stable_for or (_BAD_RECORDS if can_skip_late or has_default else "")
     shows_items = not isinstance(output, plan.CountItems)
@@ -245,8 +249,8 @@ def _measure_reuse(
     cache = runner.open_cache(planned, options)
     shares, stages = cache.measure_reuse(runner.session.capacity()[0])
     names = tuple(f"{step.name} at {step.place}" for step in costly)
-    of_costly = sum(share for label, share in shares.items() if label.endswith(names))
-    return _PlanReuse(of_costly, sum(shares.values()), stages)
+    costly_reuse = sum(share for label, share in shares.items() if label.endswith(names))
+    return _PlanReuse(costly_reuse, sum(shares.values()), stages)
 
 
 def has_limit_or_persist(last: steps.Step) -> bool:
@@ -257,7 +261,7 @@ def has_limit_or_persist(last: steps.Step) -> bool:
 
 def _with_places(last: steps.Step, options: Options, shows_order: bool) -> steps.Step:
     """Add seed paths if needed, so that random choices are the same on any cluster."""
-    has_sample = any(isinstance(one, steps.SampleStep) for one in steps.in_running_order(last))
+    has_sample = any(isinstance(step, steps.SampleStep) for step in steps.in_running_order(last))
     if options.seed is None and not has_sample:
         return last
     from map_reduce.client.pipeline.planning import seed_paths

@@ -40,23 +40,23 @@ def plan_calls_once(
         builder.add(flow, helper, plan.DigestItems(call.columns)), helper, plan.StoreItems()
     )
     occurrences = builder.add(digested, helper, plan.NumberOccurrences())
-    questions = in_order(
+    requests = in_order(
         builder.cut(occurrences, helper, plan.FirstOfGroups()), equal_items.make_question
     )
     if call.batch_size:
-        batches = builder.add(questions, helper, plan.MapBatches(plan.keep_batch, call.batch_size))
+        batches = builder.add(requests, helper, plan.MapBatches(plan.keep_batch, call.batch_size))
         joined = builder.add(batches, helper, plan.MapItems(equal_items.join_questions))
-        questions = builder.store(joined)
+        requests = builder.store(joined)
     once = call_once(call, digested.feeds[0].input.stage)
-    calls = builder.add(questions, step, once)
-    answers = builder.add_stage(calls, plan.StoreItems())
+    calls = builder.add(requests, step, once)
+    results = builder.add_stage(calls, plan.StoreItems())
     has_default = plan.has_default(call)
     if call.batch_size:
-        answers = builder.add(answers, helper, plan.FlatMapItems(equal_items.split_answers))
-    # A partial would change the cache keys of steps without a default.
+        results = builder.add(results, helper, plan.FlatMapItems(equal_items.split_answers))
+    # Use a partial only with a default, because it would change the cache keys of other steps.
     give = partial(equal_items.hand_out, has_default=True) if has_default else equal_items.hand_out
     hand_out = builder.label(plan.FlatMapItems(give), helper)
-    handed = builder.cut(merge(answers, occurrences), helper, plan.CollectGroups((hand_out,)))
+    handed = builder.cut(merge(results, occurrences), helper, plan.CollectGroups((hand_out,)))
     records = in_order(handed, equal_items.drop_position)
     # Reuse the call's label, so that replaying a bad record calls the user's function.
     label = calls.feeds[0].operations[0].label

@@ -120,7 +120,9 @@ def find_saved_types(last: steps.Step) -> Schema:
     while isinstance(step.function, plan.OnFrames):
         step = step.inputs[0]
     columns = () if step is last else find_schema(step).columns
-    return Schema(tuple(Column(one.name, saved=one.saved) for one in columns if one.saved))
+    return Schema(
+        tuple(Column(column.name, saved=column.saved) for column in columns if column.saved)
+    )
 
 
 def _keeps_items(step: steps.Step) -> bool:
@@ -152,9 +154,9 @@ def _widen(one: Column, other: Column) -> Column:
 
 
 def _merge(left: Schema, right: Schema, shared: ColumnNames) -> Schema:
-    of_right = right.by_name
+    right_columns = right.by_name
     pairs = name_right_columns(left.names, right.names, shared)
-    return Schema((*left.columns, *(replace(of_right[old], name=new) for old, new in pairs)))
+    return Schema((*left.columns, *(replace(right_columns[old], name=new) for old, new in pairs)))
 
 
 def _assign(earlier: Schema, assign: rows.AssignColumns) -> Schema:
@@ -179,8 +181,8 @@ def _aggregate(
     columns: dict[Any, Column],
 ) -> Iterator[Column]:
     key = None if pairing is None else pairing.key
-    for at, name in enumerate((names,) if isinstance(names, str) else names):
-        yield _copy(name, key[at] if isinstance(key, tuple) else key, columns)
+    for index, name in enumerate((names,) if isinstance(names, str) else names):
+        yield _copy(name, key[index] if isinstance(key, tuple) else key, columns)
     for aggregate in aggregates:
         yield _reduce(aggregate.reducer, _copy(aggregate.name, aggregate.column or None, columns))
 

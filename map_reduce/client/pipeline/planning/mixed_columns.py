@@ -25,14 +25,20 @@ def warn_of_mixed_columns(
         ordered: the steps of a pipeline, in execution order.
     """
     known: dict[steps.Step, Schema] = {}
-    for at, step in enumerate(ordered):
+    for index, step in enumerate(ordered):
         if not isinstance(step, steps.ConcatStep):
             continue
-        columns = [one for part in step.inputs for one in find_schema(part, known).columns]
-        texts = {one.name for one in columns if one.type == "str" and not one.is_unseen}
+        columns = [column for part in step.inputs for column in find_schema(part, known).columns]
+        strings = {
+            column.name for column in columns if column.type == "str" and not column.is_unseen
+        }
         for column in columns:
-            is_mixed = column.name in texts and column.type in _WRITTEN_TYPES
-            if is_mixed and is_seen(step, column.name) and not _assign(ordered[at:], column.name):
+            is_mixed = column.name in strings and column.type in _WRITTEN_TYPES
+            if (
+                is_mixed
+                and is_seen(step, column.name)
+                and not _assign(ordered[index:], column.name)
+            ):
                 where = f"{step.name} at {step.place}"
                 key_type_warnings.tell(
                     key_type_warnings.describe_mixed_column(column.name, column.type, where)
@@ -42,4 +48,6 @@ def warn_of_mixed_columns(
 
 def _assign(later: list[steps.Step], name: str) -> bool:
     functions = (step.function for step in later)
-    return any(isinstance(one, AssignColumns) and name in one.names for one in functions)
+    return any(
+        isinstance(function, AssignColumns) and name in function.names for function in functions
+    )

@@ -130,7 +130,8 @@ def plan_pipeline(
         # ``client/pipeline/preview.py`` finds the duplicates instead.
         planned = new_planner(dedupes=False).finish(action, output, operations)
         stages = planned.plan.stages
-        if not any(one.call and one.call.policy.dedupe for one in stages[: find_head(stages)]):
+        head = stages[: find_head(stages)]
+        if not any(stage.call and stage.call.policy.dedupe for stage in head):
             return planned
     return new_planner(dedupes=True).finish(action, output, operations)
 

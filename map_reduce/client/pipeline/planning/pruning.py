@@ -160,8 +160,9 @@ class _Pruner:
     def _unions(self) -> dict[Step, RowUnion]:
         """The map steps that pass columns through by building a union of rows."""
         operations = (step.item_operation for step in self._steps)
-        if any(isinstance(one, plan.CallItems) and one.policy.dedupe for one in operations):
-            return {}  # with fewer columns, more items would be equal and share a call
+        if any(isinstance(op, plan.CallItems) and op.policy.dedupe for op in operations):
+            # With fewer columns, more items would be equal and would share a call.
+            return {}
         unions: dict[Step, RowUnion] = {}
         # For each step, the paths in its items that are known to hold a dict or None.
         dicts: dict[Step, set[KeyPath]] = {}
@@ -313,7 +314,8 @@ class _Pruner:
                 new[step] = replace(step, sources=own)
                 gone[step] = {name for source in own for name in source.unread}
                 continue
-            inputs, gone[step] = [], set()
+            inputs = []
+            gone[step] = set()
             for side, earlier in enumerate(step.inputs):
                 dropped: tuple[str, ...] = ()
                 if narrows and _stores(step, side):
@@ -344,9 +346,9 @@ class _Pruner:
 
     def _prune_source(self, source: PipelineSource, reads: list[steps.ReadStep]) -> PrunedSource:
         need = {path: by for read in reads for path, by in self.needs[read].items()}
-        for path, (by, advice) in need.items():
+        for path, (by, hint) in need.items():
             if not _is_column(path):
-                return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", advice)))
+                return PrunedSource(source, (), *filter(None, (f"all columns, for {by}", hint)))
         is_alone = len(reads[0].sources) == 1
         names = self._columns[reads[0]] if is_alone else source.schema(with_types=False).names
         unread = _choose_unseen(names, need)
@@ -402,7 +404,7 @@ def _find_stems(need: Need) -> set[str]:
 
 
 def _list_prefixes(name: str) -> list[str]:
-    return [name, *(name[:at] for at, letter in enumerate(name) if letter == ".")]
+    return [name, *(name[:index] for index, letter in enumerate(name) if letter == ".")]
 
 
 @lru_cache(maxsize=1 << 12)

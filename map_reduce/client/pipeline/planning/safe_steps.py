@@ -148,4 +148,4 @@ def _can_break_schema(step: Step, functions: FunctionNeeds) -> bool:
         function.sources if isinstance(function, rows.NewColumns) else [function] * step.is_filter
     )
     # A function that receives the whole row could modify it.
-    return any(() in functions.find(one) for one in called if callable(one))
+    return any(() in functions.find(source) for source in called if callable(source))

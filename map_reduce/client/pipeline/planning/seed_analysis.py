@@ -64,15 +64,15 @@ class SeedNeeds:
             self._prove(ordered, FunctionNeeds(sent))
 
     def _prove(self, ordered: list[Step], others: FunctionNeeds | None) -> None:
-        of_code = HarmlessValues(open_library_value, others)
-        of_data = HarmlessValues(open_library_value, None)
+        code_values = HarmlessValues(open_library_value, others)
+        data_values = HarmlessValues(open_library_value, None)
         self.harmless: dict[Step, Reach] = {}
         self.deterministic: set[Step] = set()
         for step in ordered:
             if isinstance(step, steps.ReadStep):
-                reach = of_data.find_reach(tuple(map(_describe_items, step.sources)))
+                reach = data_values.find_reach(tuple(map(_describe_items, step.sources)))
             else:
-                reach = of_code.find_reach(list_functions(step))
+                reach = code_values.find_reach(list_functions(step))
             if reach is not None and not _has_calls_or_batches(step):
                 self.harmless[step] = reach
                 if self.deterministic.issuperset(step.inputs):
@@ -107,9 +107,9 @@ class SeedNeeds:
         function = pairing.function
         if not isinstance(function, rows.KeyAndValues):
             return False
-        for one in earlier:
-            fills_from_right = one.join_kind in ("right", "outer")
-            if fills_from_right or any(map(bytecode.can_set_items, self.harmless[one].codes)):
+        for upstream in earlier:
+            fills_from_right = upstream.join_kind in ("right", "outer")
+            if fills_from_right or any(map(bytecode.can_set_items, self.harmless[upstream].codes)):
                 return False
         types = _find_types(pairing.inputs[0])
         names = function.key if isinstance(function.key, tuple) else (function.key,)
@@ -155,7 +155,7 @@ def _list_reducers(reducer: Any) -> list[Any]:
     if type(reducer) is FiguresReducer:
         return [part for figure in reducer.figures for part in _list_reducers(figure.reducer)]
     if type(reducer).__module__ == reducers.as_reducer.__module__:
-        return [part for one in reducer.parts.values() for part in _list_reducers(one)]
+        return [part for child in reducer.parts.values() for part in _list_reducers(child)]
     return [reducer]
 
 
@@ -168,7 +168,9 @@ def open_library_value(value: Any) -> Iterable[Any] | None:
     if kind is FunctionType:
         owner = owning_module(value.__globals__)
         is_users = owner is None or is_user_module(owner)
-        return () if value in _OWN_FUNCTIONS else None if is_users else (_UNKNOWN,)
+        if value in _OWN_FUNCTIONS:
+            return ()
+        return None if is_users else (_UNKNOWN,)
     if issubclass(kind, plan.PlanFunction):
         return astuple(value)
     if issubclass(kind, reducers.Reducer) and kind.__module__.startswith(f"{reducers.__name__}."):

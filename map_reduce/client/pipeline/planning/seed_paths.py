@@ -217,8 +217,8 @@ class _Rewriter:
         placed = self._count_placed_inputs(step)
         sorts = self._sorts_inputs(step)
         inputs = [
-            self._input(one, is_placed=side < placed, is_ordered=sorts)
-            for side, one in enumerate(step.inputs)
+            self._input(earlier, is_placed=side < placed, is_ordered=sorts)
+            for side, earlier in enumerate(step.inputs)
         ]
         if placed and self._can_precede_places(step, placer := inputs[0].step):
             earlier = replace(step, inputs=placer.inputs)

@@ -140,7 +140,7 @@ def _ignores_order(step: steps.Step) -> bool:
 
     aggregates = step.reduce.figures if isinstance(step.reduce, FiguresReducer) else ()
     used = [aggregate.reducer for aggregate in aggregates] or [step.reduce]
-    return all(any(one is known for known in _IN_ANY_ORDER) for one in used)
+    return all(any(reducer is known for known in _IN_ANY_ORDER) for reducer in used)
 
 
 def _count_read_bytes(step: steps.Step) -> float:

@@ -42,14 +42,14 @@ def mark_borders(
         if not any(map(_is_border, operations)):
             return operations
         rule = fixed or _choose_rule(pipeline.stages, number, in_reduce)
-        # After a batch, nothing tells which results belong to a row, so they cannot be checked.
-        if rule == "checked" and any(isinstance(one, plan.MapBatches) for one in operations):
+        # After a batch, results cannot be traced back to their rows, so they cannot be checked.
+        if rule == "checked" and any(isinstance(op, plan.MapBatches) for op in operations):
             rule = "closed"
         return tuple(
-            replace(one, label=BorderLabel.with_rule(one.label, rule, is_requested))
-            if _is_border(one)
-            else one
-            for one in operations
+            replace(op, label=BorderLabel.with_rule(op.label, rule, is_requested))
+            if _is_border(op)
+            else op
+            for op in operations
         )
 
     stages = []
