@@ -47,7 +47,7 @@ async def await_result(job: AwaitedJob[_Result_co]) -> _Result_co:
             job._follow(stop)
             if not stop.is_set():
                 outcome.set_result(job.result())
-        except BaseException as error:  # noqa: BLE001  the coroutine raises it
+        except BaseException as error:  # noqa: BLE001  The awaiting coroutine re-raises it.
             outcome.set_exception(error)
         # If the event loop is already closed, no task is waiting.
         with contextlib.suppress(RuntimeError):

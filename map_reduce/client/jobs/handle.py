@@ -274,8 +274,7 @@ class JobHandle(JobControl, Generic[K, V]):
             return RingInput(parts_to_splits(self._reader.parts(status)), (), self.fetch_block)
 
     def _await_unfetched(self, timeout_s: float | None) -> JobStatus | None:
-        """Wait for the job and return its final status, or None if the results are already
-        fetched."""
+        """Wait for the job and return its status, or None if the results are already fetched."""
         with self._waiting(timeout_s) as start_s:
             if self._results is not None:
                 return None

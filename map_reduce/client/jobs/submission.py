@@ -393,8 +393,7 @@ class _Submission:
         return Birth(self._session.blocks.digest_of(self.pickled), nonce, members, starter)
 
     def check_packages(self, work: Job | PipelinePlan) -> frozenset[Member]:
-        """Record the job's packages, compare them with each node's, and return the nodes to
-        avoid."""
+        """Record the job's packages, check them on each node, and return the nodes to avoid."""
         self._imports, self._modules = describe_imports(
             self._session, self.pickled, self._used, work
         )

@@ -28,8 +28,7 @@ if TYPE_CHECKING:
 
 
 def check_placement(session: Session, options: Options) -> None:
-    """Raise ConfigError if the options request a worker placement that the session cannot
-    provide."""
+    """Raise ConfigError if the session cannot place workers as the options request."""
     if session.uses_engine and (options.workers_per_node or options.gpus_per_worker):
         raise ConfigError(
             "workers_per_node and gpus_per_worker cannot be used on an engine, which places tasks "
@@ -64,8 +63,7 @@ def describe_imports(
 
 
 def find_held_secrets(pickled: bytes, is_private: bool) -> Secrets:
-    """Return the secrets in the pickled functions that workers do not get from their
-    environment."""
+    """Return the secrets in pickled functions that are not in the workers' environment."""
     secrets = tuple(
         secret for secret in known_secrets() if not (is_private and secret[0] in os.environ)
     )

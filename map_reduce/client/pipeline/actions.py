@@ -519,8 +519,7 @@ class Actions(Generic[T_co]):
         return handle
 
     def _start_as_job(self, save_as: str) -> PipelineHandle[T_co]:
-        """Start a pipeline of pairs, whose tasks write files in the same layout as a job's
-        tasks."""
+        """Start a pipeline of pairs whose tasks write files in the same layout as a job."""
         check_format(save_as, TASK_FORMATS)
         handle = self._run(name_call("save", save_as), plan.WriteResults(save_as))
         handle._is_as_job = True

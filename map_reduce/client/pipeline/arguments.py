@@ -128,8 +128,7 @@ def check_key(method: str, key: Any) -> ItemKey:
 
 
 def check_count(method: str, count: Any, least: int = 0) -> int:
-    """Validate and return an item count. Raises ConfigError unless it is an integer >=
-    ``least``."""
+    """Return an item count. Raises ConfigError unless it is an integer >= ``least``."""
     if not hasattr(count, "__index__") or isinstance(count, bool) or count < least:
         raise ConfigError(f"{method} needs a whole number of at least {least}, got {shown(count)}")
     return operator.index(count)

@@ -1,5 +1,4 @@
-"""Builds a pipeline's :class:`CachePlan`: the stages to reuse, and the cache entries for the
-rest."""
+"""Builds a pipeline's :class:`CachePlan`, which lists the stages and cache entries to reuse."""
 
 from __future__ import annotations
 
@@ -174,8 +173,7 @@ class PipelineCache:
         )
 
     def forecast(self, slots: int) -> list[str]:
-        """Return sentences that describe what a run would reuse. Raises InputError or
-        ClusterError."""
+        """Describe what a run would reuse, in sentences. Raises InputError or ClusterError."""
         lineage, feeds = self._look_ahead(self._split_sources(slots))
         sentences = _summarize(lineage, feeds, is_forecast=True)
         sentences += (
@@ -213,8 +211,7 @@ class PipelineCache:
         return step_shares, len(known.reused) / max(1, len(known.stages))
 
     def _list_unanswered(self, use: CacheUse) -> Iterator[CachedFeed]:
-        """Yield the feeds that have an uncached split, and the call feeds with no cached
-        results."""
+        """Yield the feeds with an uncached split, and the call feeds with no cached results."""
         for found in use.feeds:
             is_missing = not all(split and split.ranges for split in found.cached.splits)
             # Skip a feed that is followed by a stage with calls, since those calls reuse their own

@@ -52,8 +52,7 @@ class Variable:
 
 
 def note_variables(arguments: Any) -> tuple[Variable, ...]:
-    """Return the variables that a step's functions read, directly or through functions they
-    call."""
+    """Return the variables that a step's functions read, directly or via other functions."""
     found: dict[object, Variable] = {}
     functions = [*_list_functions(arguments)]
     # The list grows during the iteration, as further functions are discovered.
@@ -99,8 +98,7 @@ def _list_variables(function: FunctionType) -> Iterator[Variable]:
 
 
 def warn_of_changed_variables(last: steps.Step) -> None:
-    """Warn if a variable that ``last`` or an earlier step reads has changed since the step was
-    added."""
+    """Warn about each variable that has changed since a step that reads it was added."""
     uses = [(step, used) for step in steps.in_running_order(last) for used in step.variables]
     first_marks = defaultdict(set)
     for _, variable in uses:

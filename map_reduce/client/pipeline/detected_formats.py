@@ -53,8 +53,7 @@ def _can_change_items(step: ItemOperation) -> bool:
 def recognise_plan(
     session: Session, plan: PipelinePlan, sources: Sequence[AnyInput]
 ) -> tuple[PipelinePlan, list[AnyInput]]:
-    """Apply :func:`recognise_feed` to each feed that reads a source. Return the plan and
-    sources."""
+    """Return the plan and sources after applying :func:`recognise_feed` to each source feed."""
     inputs = [*sources]
     stages = []
     for stage in plan.stages:

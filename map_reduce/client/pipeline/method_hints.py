@@ -147,8 +147,7 @@ SERVER_ADVICE = {name: hint for names, hint in _SERVER_NAMES.items() for name in
 
 
 def advise_on_method(name: str, *, is_grouped: bool) -> str:
-    """Return a hint to append to the error for a missing pipeline method, or "" if none is
-    known."""
+    """Return a hint for the error about a missing pipeline method, or "" if none is known."""
     if is_grouped and name in _PER_GROUP_NAMES:
         return ""
     return f"; write {ADVICE[name]}" if name in ADVICE else ""

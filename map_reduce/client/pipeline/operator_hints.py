@@ -13,8 +13,7 @@ _HINT = 'for len, write count(); for ["a"], select("a") or assign(a=f); for [:5]
 
 
 class WithOperatorHints(type):
-    """A metaclass that adds the hint to a class's name, but only in the interpreter's own
-    errors."""
+    """A metaclass that adds a hint to the class name shown in the interpreter's own errors."""
 
     def __new__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> Any:
         return super().__new__(cls, f"{name} ({_HINT})", bases, {"__qualname__": name, **namespace})

@@ -1,5 +1,4 @@
-"""``Pipeline`` and the steps that users can apply to their data. The actions are in
-``actions.py``."""
+"""``Pipeline`` and the steps that users apply to their data. ``actions.py`` has the actions."""
 
 from __future__ import annotations
 
@@ -69,8 +68,7 @@ AsyncItems = Coroutine[Any, Any, Iterable[U]] | AsyncIterator[U]
 
 
 class _AnyFrame(Protocol):
-    """A pandas, Polars or Arrow data frame. Pipelines read its rows, whatever ``__iter__``
-    yields."""
+    """A pandas, Polars or Arrow data frame. Its items are rows, whatever ``__iter__`` yields."""
 
     @property
     def columns(self) -> Any: ...

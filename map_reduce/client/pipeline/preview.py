@@ -105,8 +105,7 @@ def take_first(
 
 
 class _Round(NamedTuple):
-    """The chunks of a feed's input for one round. ``source`` is None for an earlier stage's
-    items."""
+    """The input chunks of one round. ``source`` is None if they come from an earlier stage."""
 
     feed: Feed
     pieces: tuple[Any, ...]
@@ -145,8 +144,7 @@ class _Preview:
         self._rest[number] = handle.stream()
 
     def _finish_round(self, stage: int, index: int, handle: JobControl) -> None:
-        """Wait for a round's job, and record its tally. A repeated round replaces the earlier
-        tally."""
+        """Wait for a round's job and record its tally, replacing any from a previous attempt."""
         handle._hide_summary()
         self._tallies[stage, index] = handle.id, handle._take_over_left_out()
         if self._keeps_jobs:
@@ -175,8 +173,7 @@ class _Preview:
             warn(text, subject=subject)
 
     def close(self) -> None:
-        """Drop the unfinished readers, so that a process writing to an input pipe does not
-        block."""
+        """Drop the unfinished readers, so that the writer of an input pipe does not block."""
         self._rest.clear()
 
     def first(self, number: int, count: int) -> list[Any]:
@@ -346,8 +343,7 @@ def _as_split(first: int, origins: list[Any], items: list[Any]) -> PartItems:
 
 
 def _guess_needed(stage: PlannedStage, missing: int) -> int:
-    """Estimate the minimum number of input items that a stage needs to produce ``missing``
-    items."""
+    """Estimate how many input items a stage needs at least to produce ``missing`` items."""
     for operation in stage.operations:
         if isinstance(operation, CallItems) and operation.policy.dedupe and operation.batch_size:
             return operation.batch_size

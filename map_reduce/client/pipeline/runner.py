@@ -79,8 +79,7 @@ class PipelineRunner:
         self._release_at_end = release_at_end
 
     def open_source(self, data: Any) -> PipelineSource:
-        """Wrap ``data`` in a source. Its datasets are released when the source is
-        garbage-collected."""
+        """Wrap ``data`` in a source, whose datasets are released when it is garbage-collected."""
         if isinstance(data, Parquet):
             self.session.expect_tables()
         datasets: list[Dataset] = []
@@ -154,8 +153,7 @@ class PipelineRunner:
         self._release_at_end(handle)
 
     def forecast_reuse(self, planned: Planned, options: Options) -> list[str]:
-        """Describe what a run would reuse from the cache. Raises the same errors as
-        :meth:`start`."""
+        """Describe what a run would reuse from the cache. Can raise like :meth:`start`."""
         if (source := find_unknown_source(planned)) is not None:
             return [f"only a run can tell what is reused, because it reads {source.name}"]
         return self.open_cache(planned, options).forecast(self.session.capacity()[0])
@@ -195,8 +193,7 @@ class PipelineRunner:
         division: Division | None = None,
         call_columns: CallColumns = (),
     ) -> PipelineHandle[Any]:
-        """Submit a plan with described inputs. ``stored`` inputs stay pinned until the job
-        finishes."""
+        """Submit a plan with described inputs, pinning ``stored`` until the job finishes."""
         began_s = time.monotonic()
         program = PipelineProgram(plan) if staging is None else staging.program_for(plan)
         program.is_for_table = is_for_table

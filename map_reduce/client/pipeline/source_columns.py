@@ -117,8 +117,7 @@ def _untyped(names: Iterable[Any]) -> Schema:
 
 
 def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
-    """Return the ``wanted`` columns with their types from ``typed``, allowing for other
-    spellings."""
+    """Return the ``wanted`` columns with types from ``typed``, matching other spellings too."""
     known = typed.by_name
     found = (known.get(find_name(column.name, known), column) for column in wanted.columns)
     pairs = zip(found, wanted.names, strict=True)
@@ -126,8 +125,7 @@ def _with_types_of(wanted: Schema, typed: Schema) -> Schema:
 
 
 def _with_partitions(found: Schema, files: FileInput) -> Schema:
-    """Add the columns named in ``partitions=``. A column stored in a Parquet file keeps its
-    type."""
+    """Add the columns named in ``partitions=``. One that a Parquet file stores keeps its type."""
     columns = found.by_name
     for name, kind in files.format.rows.partitions or ():
         if name not in columns or not columns[name].arrow:

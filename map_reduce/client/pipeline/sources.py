@@ -34,8 +34,7 @@ NAME_CHARACTERS_MAX = 60
 
 @dataclass(frozen=True)
 class ReadOnce:
-    """Marks the input files of a pipeline that runs only once, so a preview need not store a
-    pipe."""
+    """The input files of a pipeline that runs only once, so a preview need not store a pipe."""
 
     files: Files
 
@@ -109,8 +108,7 @@ class PipelineSource:
         return isinstance(data, Csv) or (isinstance(data, Parquet) and not data.batches)
 
     def describe_columns(self, feed: Feed) -> tuple[str, ...]:
-        """Return lines for ``explain`` about the columns that a feed reads
-        (``planning/pruning.py``)."""
+        """Describe the columns that a feed reads, for ``explain`` (``planning/pruning.py``)."""
         return ()
 
     def schema(self, *, with_types: bool) -> Schema:
@@ -131,8 +129,7 @@ class PipelineSource:
 
     @property
     def stored(self) -> StoredInput | None:
-        """The data if it is stored in the cluster, or None. It must be pinned while a job reads
-        it."""
+        """The data if it is stored in the cluster, or None. Pin it while a job reads it."""
         return self._data if isinstance(self._data, StoredInput) else None
 
     def describe(

@@ -51,8 +51,7 @@ def compile_plan(
     persists: bool = False,
     is_earlier_job: bool = False,
 ) -> Planned:
-    """Plan the job of an action, which applies ``operations`` and ``output`` to the items of
-    ``last``.
+    """Plan the job for an action, which applies ``operations`` and ``output`` to ``last``.
 
     With the cache, a pipeline of cheap steps gets the same *tuned* plan as without it. A pipeline
     with a costly step (``costly_steps.py``), a cache version or ``on_bad_record`` gets the *stable*
@@ -233,8 +232,7 @@ def _is_copied(source: steps.SourceFacts, last: steps.Step) -> bool:
 
 
 def _explain_stable_options(options: Options) -> str:
-    """Return the reason why a cached run's options require the stable plan, or "" if they do
-    not."""
+    """Return why a cached run's options require the stable plan, or "" if they do not."""
     assert options.caching is not None
     if options.caching.version is not None:
         return "the version of the cache, whose entries outlast edits"

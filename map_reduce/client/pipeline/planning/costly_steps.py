@@ -53,8 +53,7 @@ class CostlySteps(NamedTuple):
 
 
 def find_costly_steps(last: steps.Step) -> CostlySteps:
-    """Return a pipeline's costly steps. A read is costly if its items can be user-defined
-    objects."""
+    """Return a pipeline's costly steps, including reads that can yield user-defined objects."""
     ordered = steps.in_running_order(last)
     proofs = SeedNeeds(ordered)
 

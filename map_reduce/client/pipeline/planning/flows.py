@@ -95,7 +95,7 @@ class StageBuilder:
         return replace(value, label=StepLabel(label, f"{number}{step.name} at {step.place}"))
 
     def pack_last_stage(self, packs: bool) -> None:
-        """Set the ``packs`` flag of the last stage. It is always false in a stable plan."""
+        """Set whether the last stage serializes its rows to bytes. A stable plan never does."""
         self.stages[-1] = replace(self.stages[-1], packs=packs and not self.is_stable)
 
 

@@ -25,7 +25,7 @@ from map_reduce.execution.pipeline.plan import Feed
 from map_reduce.messages.stages import StageInput
 
 PACKED_SIDE_BYTES_MIN = 64 << 20
-"""Input size above which a join side's rows are packed when they are stored.
+"""Input size above which a join side's rows are serialized to bytes when they are stored.
 
 A smaller side is likely to be broadcast.
 """
@@ -124,8 +124,7 @@ class JoinPlanner:
         return sizes[side] > max(NARROWED_BYTES_MIN, 2 * kept_bytes)
 
     def _plan_narrowed_join(self, sides: tuple[Flow, ...], large: int, sizes: list[float]) -> Flow:
-        """Store the side that the join preserves, and then only the matching items of the large
-        side."""
+        """Store the side that the join preserves, then only the large side's matching items."""
         builder = self._builder
         step = self._step
         kept = 1 - large
@@ -160,8 +159,7 @@ class JoinPlanner:
         return len(builder.stages)
 
     def _shuffle_sides(self, stages: dict[int, int], unless: int) -> Flow:
-        """Join the stored sides with a shuffle, which runs only if stage ``unless`` is not
-        broadcast."""
+        """Add a shuffle join of the stored sides, skipped if stage ``unless`` is broadcast."""
         builder = self._builder
         step = self._step
         numbers = stages[0], stages[1]

@@ -66,8 +66,7 @@ CallColumns = tuple[tuple[object, tuple[object, ...]], ...]
 
 
 class SaveTarget(NamedTuple):
-    """The settings of a ``save`` that determine whether task boundaries are visible in its
-    files."""
+    """The ``save`` settings that determine whether task boundaries are visible in the files."""
 
     format: str
     options: SaveOptions
@@ -192,8 +191,7 @@ class _Planner(StageBuilder):
         return Planned(PipelinePlan(tuple(self.stages)), tuple(self._sources))
 
     def _is_last_output(self, flow: Flow) -> bool:
-        """Return whether the flow is exactly the output of the last stage, and that is a
-        shuffle."""
+        """Return whether the last stage is a shuffle whose output is exactly this flow."""
         if not self.stages or flow.feeds != (Feed(StageInput(len(self.stages))),):
             return False
         return isinstance(self.stages[-1].output, plan.Shuffle)

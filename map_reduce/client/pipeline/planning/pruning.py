@@ -258,8 +258,10 @@ class _Pruner:
         return [step.function if is_call or takes_items else None]
 
     def _runs_earlier(self, step: Step) -> bool:
-        """Return whether a step is kept only for ``explain``, and really runs as a separate job on
-        whole items."""
+        """Return whether a step runs in a separate job, and is here only for ``explain``.
+
+        Such a step receives whole items.
+        """
         if not isinstance(step, steps.LimitStep):
             return step.name == "persist()"
         from map_reduce.client.pipeline.upstream_runs import runs_earlier
@@ -283,8 +285,7 @@ class _Pruner:
             yield from self._functions.find(key)
 
     def _need_for_error(self, step: Step, path: KeyPath, name: str, by: str) -> Need:
-        """Return the columns needed for the error message if the rows at ``path`` have no
-        ``name``."""
+        """Return the columns that the error needs if the rows at ``path`` have no ``name``."""
         known = self._find_columns(step)
         if any(find_name(part, known) for part in _list_prefixes(name)):
             return {}
@@ -366,8 +367,7 @@ def _find_union(step: Step) -> RowUnion | None:
 
 
 def _keeps_items(step: Step) -> bool:
-    """Return whether a non-join step passes items through unchanged, or only fills a declared
-    column."""
+    """Return whether a non-join step leaves items unchanged, or only fills a declared column."""
     is_keeping = isinstance(step, (*_KEEPING_STEPS, *_STORING_STEPS))
     return is_keeping or step.is_filter or step.called_columns is not None
 

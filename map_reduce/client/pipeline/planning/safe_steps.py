@@ -85,8 +85,7 @@ def _adds_empty_group(step: Step) -> bool:
 
 
 def _list_uses(step: Step) -> Iterator[_Use]:
-    """Yield the keys and values that a step reads from its items. A source of None means
-    anything."""
+    """Yield the keys and values that a step reads from its items. A None source means any."""
     function = step.function
     earlier = step.inputs[0]
     keys: tuple[Any, ...] = ()

@@ -116,8 +116,7 @@ class SeedNeeds:
         return all(type(name) is str and types.get(name) in _IDENTICAL_IF_EQUAL for name in names)
 
     def _gives_exact_sums(self, ordered: list[Step]) -> bool:
-        """Return whether all Decimals from these steps are file cells short enough to sum
-        exactly."""
+        """Return whether all Decimals in these steps are file cells that can be summed exactly."""
         decimals = []
         for source in steps.list_sources(ordered):
             if (own := _list_decimal_types(source)) is None:

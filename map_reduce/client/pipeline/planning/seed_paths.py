@@ -103,8 +103,7 @@ class _Rewriter:
         self._find_needs()
 
     def _find_needs(self) -> None:
-        """Find the steps that need a deterministic order, and the steps whose items need seed
-        paths."""
+        """Find the steps that need a deterministic order, and the steps that need seed paths."""
         for step in reversed(self._steps):
             if self._passes_order(step):
                 self._with_fixed_order.update(step.inputs)
@@ -201,8 +200,7 @@ class _Rewriter:
         return self._input(self._last, is_placed=False, is_ordered=self._shows_order).step
 
     def _input(self, step: Step, *, is_placed: bool, is_ordered: bool) -> _Items:
-        """Return a step's items, sorted or stripped of seed paths as the consuming step
-        requires."""
+        """Return a step's items, sorted or stripped of seed paths as their consumer requires."""
         items = self._items[step]
         if is_ordered and not items.is_ordered:
             by_place = steps.SortStep(steps.HELPER, step.place, (items.step,), 0, False)

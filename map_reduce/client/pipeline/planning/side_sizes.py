@@ -67,8 +67,7 @@ def guess_bytes(last: steps.Step, filtered_share: float = 1.0) -> float:
 
 
 def has_flat_map(last: steps.Step) -> bool:
-    """Return whether a ``flat_map`` follows the last reduction before ``last``, and could undo
-    it."""
+    """Return whether a ``flat_map`` follows the last reduction, and so could undo it."""
     step = last
     while isinstance(step, steps.ItemStep):
         if isinstance(step.operation, plan.FlatMapItems):

@@ -33,8 +33,7 @@ Joins are excluded, because their order depends on a sample of keys from each ta
 
 
 def can_begin_small(pipeline: plan.PipelinePlan, options: Options) -> bool:
-    """Return whether the result's items, though not its parts, are independent of task
-    boundaries."""
+    """Return whether the result's items (not its parts) are independent of task boundaries."""
     if options.cache or options.seed is not None or shows_borders(pipeline.stages):
         return False
     operations = (operation for stage in pipeline.stages for operation in stage.operations)
