@@ -1,22 +1,23 @@
-"""Runs one attempt at one task, from its order to its outcome.
+"""Runs one attempt at a task, from the order that starts it to its outcome.
 
-Every error inside becomes an outcome here, and nowhere else. The worker sees an exception only if
-this code itself has a defect.
+This is the only module that converts an attempt's errors into outcomes. An exception propagates
+to the worker only if the library itself has a bug.
 
     order ── MapWork ────▶ read ─▶ map ─▶ group ─▶ combine ─▶ segments in the output file
                            or, in a stage without a shuffle: read ─▶ map ─▶ results
-                           with a cache: piece by piece (``cache/attempt.py``)
-                           with limits for calls: these run ahead of map (``calls/attempt.py``)
-                           as a probe: read ─▶ map only the doubtful records (``skipping/probe.py``)
+                           with a cache: in partial outputs (``cache/attempt.py``)
+                           with call limits: the calls run ahead of map (``calls/attempt.py``)
+                           as a probe: read ─▶ map only the failed records (``skipping/probe.py``)
           ── ReduceWork ─▶ segments ─▶ group ─▶ reduce ─▶ results, inline or in the output file
                            before ``save``: ─▶ files (``pipeline/early_save.py``)
-          ── WholeWork ──▶ both, with the segment in memory; or, if some records were given to
-                           others, as MapWork
+          ── WholeWork ──▶ map and reduce, with the segment in memory; or like MapWork, if some
+                           records were released to other workers
           ── SampleWork ─▶ read ─▶ map ─▶ keys that define the ranges of a sorted job
-          ── CountWork ──▶ read ─▶ counts of lines, without the user's functions
+          ── CountWork ──▶ read ─▶ line counts, without calling the user's functions
 
-A whole job in one task uses the same segments as any other. So a function that works on three lines
-also works on three million: keys and values must pickle, and reduce gets copies.
+A job that runs as a single task uses the same segments as any other job. So a function that works
+on three lines also works on three million: keys and values must always be picklable, and reduce
+always receives copies.
 """
 
 from __future__ import annotations
@@ -119,11 +120,14 @@ if TYPE_CHECKING:
     from map_reduce.execution.pipeline import early_save
 
 GC_THRESHOLD = (200_000, 20, 100)
-"""Container objects between two garbage collections. With Python's own 700, these take 10 to 25 %
-of the time of typical jobs."""
+"""Thresholds of the garbage collector during an attempt.
+
+With Python's default of 700 allocations, collections take 10 to 25 % of a typical job's time.
+"""
 
 
-@logged_warnings(raises=False)  # a failure shows them too, since they can be its cause
+# A failure includes the logged warnings too, because they can explain it.
+@logged_warnings(raises=False)
 def run_attempt(
     order: StartAttempt,
     local: LocalInput,
@@ -134,28 +138,30 @@ def run_attempt(
     gauge: SpillGauge | None = None,
     small: bytearray | None = None,
 ) -> tuple[Outcome, Path | None]:
-    """Carry out an order.
+    """Run the attempt that ``order`` describes, and return its outcome.
 
     The user's functions run in the calling thread. Other threads can read ``tracker`` meanwhile.
 
     Args:
-        local: the files with the attempt's fetched input.
-        output: the file to create if the output does not fit into the outcome.
-        node: this node's address, for messages.
-        gauge: decides when to write data in memory to disk. The default is the limit for a single
-            process on the machine.
-        small: receives the output of a map instead of the file, if it is small.
+        local: the files that contain the attempt's fetched input.
+        output: the file to create if the output is too large to be sent in the outcome.
+        node: this node's address, for error messages.
+        gauge: decides when to spill to disk. The default assumes that this is the only worker on
+            the machine.
+        small: a buffer that receives a small map output instead of the file.
 
     Returns:
-        The outcome, and ``output`` if it was created: for a map always, unless ``small`` has the
-        output; for others if the results are large. The name of a MapOutput, and of the BlockRef of
-        large results, is empty: the node adds it. After a failure there is no file.
+        The outcome, and ``output`` if that file was created. A map task creates the file unless
+        its output is in ``small``. Other tasks create it if their results are large, and a failed
+        attempt leaves no file. The name of a MapOutput, or of the BlockRef of large results, is
+        empty until the node fills it in.
     """
     attempt = order.shown_attempt
     if isinstance(order.work, MapWork | WholeWork) and order.work.checks_files:
         from map_reduce.readers.storage.local import has_files_of
 
-        # All files come first, so that no function is called for records that another node gets.
+        # Check all files up front, so that no function is called for records that another node will
+        # then map again.
         if not has_files_of(order.work.split):
             lack = Failure(ClusterError.__name__, f"node {node} does not see the input")
             return Failed(lack, retry=True, lacks_files=True), None
@@ -233,7 +239,7 @@ def run_attempt(
 
 
 def create_window(work: Work) -> RecordWindow:
-    """Return the window of the records that an attempt maps."""
+    """Return the range of records that an attempt at ``work`` has to map."""
     if isinstance(work, MapWork):
         size_bytes = get_split_bytes(work.split)
         return RecordWindow(work.first, work.last, work.patience_s, size_bytes)
@@ -243,7 +249,7 @@ def create_window(work: Work) -> RecordWindow:
 
 
 class _Attempt:
-    """Carries out one order. The arguments are those of :func:`run_attempt`."""
+    """The state of a running attempt. :func:`run_attempt` describes the arguments."""
 
     def __init__(
         self,
@@ -269,7 +275,8 @@ class _Attempt:
         self._bad_records: BadRecordFilter | None = None
         self._bad_file = BadRecordFile(output)
         self._doubts = None if order.skipping is None else DoubtfulRecords(order.skipping)
-        self._reader: cached_reader.ResumingReader | None = None  # if it maps piece by piece
+        # Only an attempt that produces partial outputs needs a reader that can resume.
+        self._reader: cached_reader.ResumingReader | None = None
         self._calls: call_attempt.AttemptCalls | None = None
         if isinstance(order.work, MapWork) and functions.managed is not None:
             from map_reduce.execution.calls import attempt as call_attempt
@@ -317,7 +324,7 @@ class _Attempt:
     def _finish(
         self, output: OutputT, path: Path | None, small: bytearray | None = None
     ) -> OutputT:
-        """Make an output ready for the node: compress it, and add the counts of steps."""
+        """Prepare an output for the node: compress it, and add the statistics of the steps."""
         return self._with_steps(self._compressed(output, path, small))
 
     def _compressed(
@@ -335,7 +342,8 @@ class _Attempt:
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
 
     def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
-        """Map in a single pass, since each outcome of a call can be taken only once."""
+        """Map a split with call limits, in one pass because each call's outcome is read only
+        once."""
         work = self._work
         assert isinstance(work, MapWork)
         assert work.calls is not None
@@ -351,8 +359,10 @@ class _Attempt:
         return output, path
 
     def _map_pieces(self, calls: call_attempt.AttemptCalls) -> tuple[MapOutput, Path | None]:
-        """Hand over the output piece by piece (``calls/partial_outputs.py``), and return the last
-        one."""
+        """Map the records, and pass each partial output to the node as soon as it is complete.
+
+        The last partial output is returned instead. See ``calls/partial_outputs.py``.
+        """
         from map_reduce.execution.cache import reader as cached_reader
         from map_reduce.execution.calls.partial_outputs import hand_over_piece
 
@@ -371,7 +381,7 @@ class _Attempt:
                 return output, path
             if doubts is not None:
                 doubts.check()
-            # The last output has the time and the memory of the whole attempt.
+            # Only the last output reports time and memory, and it does so for the whole attempt.
             counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
             piece = self._finish(calls.add_to(replace(output, counts=counts)), path)
             self._bad_file.hand_over(tracker.on_entry, f"-{first}")
@@ -421,7 +431,7 @@ class _Attempt:
         return cached_attempt.MappedPiece(mapped, bad_records.settled, is_storable)
 
     def _run_with_skipping(self) -> tuple[Outcome, Path | None]:
-        """Run the work. Start over with more caution if a bad record has been found too late."""
+        """Run the work, and restart it with more caution if a bad record is detected too late."""
         skipping = self._skipping
         pickling = False
         if skipping is None:
@@ -431,7 +441,9 @@ class _Attempt:
             try:
                 return self._run_filtered(skipping, pickling=pickling)
             except ItemsEscaped as escaped:
-                if is_last:  # the record has passed its rehearsal
+                # The record passed its trial run and failed afterwards, so no higher level of
+                # caution can isolate it.
+                if is_last:
                     raise escaped.failure from escaped.failure.__cause__
                 self._caution = Caution(self._caution + 1)
             except UserCodeFailure as failure:
@@ -439,15 +451,17 @@ class _Attempt:
                 if (is_last and not needs_pickling) or _is_hopeless(failure):
                     raise
                 self._caution, pickling = Caution.ALL, failure.unpicklable
-            except InputError as error:  # in counting words, which takes no bad lines
+            except InputError as error:
+                # The fast path for counting words cannot skip bad lines, so rerun without it.
                 if is_last or classify_library_error(error) is Fault.NODE:
                     raise
                 self._caution = Caution.ALL
             self._restart()
 
     def _run_filtered(self, skipping: Skipping, *, pickling: bool) -> tuple[Outcome, Path | None]:
-        """Run the work, and skip what cannot be processed."""
-        delete_file(self._output)  # from a failed run
+        """Run the work once, skipping the records and keys that fail."""
+        # An earlier pass that failed can have left an output file.
+        delete_file(self._output)
         is_cached = self._reader is not None and self._calls is None
         self._bad_records = BadRecordFilter(
             skipping,
@@ -494,7 +508,7 @@ class _Attempt:
         return Checked(), None
 
     def _begin_sampled_record(self, number: int, batch: Batch, index: int) -> None:
-        """Note that a record of the sample is being mapped."""
+        """Point the tracker's origin at the sampled record that is about to be mapped."""
         assert isinstance(self._work, SampleWork)
         split = self._work.splits[number]
         self._tracker.origin = lambda: record_origin(split, batch, index)
@@ -527,7 +541,7 @@ class _Attempt:
         spiller: Spiller,
         partitions: int,
     ) -> tuple[MapOutput, Path | None]:
-        """Write the output of a map task."""
+        """Write a map task's segments, and return its outcome and its file, if it has one."""
         sizes = [0] * partitions
         with closing(MapOutputWriter(self._output, self._buffer)) as output:
             for partition, data in mapped.segments:
@@ -555,7 +569,7 @@ class _Attempt:
         return MapPhase(work, block, functions, tracker, spiller, *checks, self._reader)
 
     def _restart(self) -> None:
-        """Forget the side effects of the user's functions so far, which are called again."""
+        """Reset the counters and the skipped records, before the user's functions are rerun."""
         self._counters.clear()
         if self._bad_records is not None:
             self._bad_records.forget()
@@ -568,7 +582,9 @@ class _Attempt:
         names = source_names(work)
         sources = ShuffleReader(self._local.sources, names, partitions)
         tracker = self._tracker
-        if not tracker.partitions.last:  # a later pass must leave out what the first has given back
+        # Create the window only once, because a later pass must omit the partitions that the first
+        # pass released.
+        if not tracker.partitions.last:
             tracker.partitions = PartitionWindow(
                 sources.filled, work.last_partition, is_divisible=work.is_divisible
             )
@@ -584,9 +600,13 @@ class _Attempt:
         with self._spiller(work.partitions) as spiller:
             mapped = self._map_split(work, spiller)
             segments = mapped.segments
-            if self._tracker.window.rest is not None:  # other attempts have some of the same keys
+            # If records were released, other attempts produce some of the same keys, so the output
+            # has to be shuffled.
+            if self._tracker.window.rest is not None:
                 return self._write_map_output(mapped, spiller, work.partitions)
-            if not spiller.runs.runs:  # there are few: make all of them, and then their copies
+            # Nothing was spilled, so all segments fit in memory. Encode them as a single partition
+            # before decoding any of them.
+            if not spiller.runs.runs:
                 spiller.runs.partitions = 1
                 in_memory = [data for _, data in segments]
                 segments = ((0, data) for data in in_memory)
@@ -644,10 +664,11 @@ class _Attempt:
 
 
 def _is_hopeless(failure: UserCodeFailure) -> bool:
-    """Whether no bad record can be the reason for a failure that has named none, or a good one."""
+    """Return whether rerunning the task with more caution cannot get past this failure."""
     if failure.is_out_of_memory or failure.kind is BadRecordsError:
         return True
-    # If two keys have no order, one may be from a bad record. So may a pair of the last batch.
+    # These failures may not name a record, but a bad record can still cause them: one of two keys
+    # that cannot be compared, or an invalid pair from the last batch.
     is_from_pair = isinstance(failure, UnsortableKeys) or failure.kind in (
         BadPairError,
         BadKeyError,
@@ -656,20 +677,21 @@ def _is_hopeless(failure: UserCodeFailure) -> bool:
 
 
 def _providing_converters(functions: LoadedFunctions) -> AbstractContextManager[object]:
-    """Let the readers of CSV find the user's functions for columns."""
+    """Return a context in which CSV readers can look up the user's column converters."""
     if not functions.converters:
         return nullcontext()
-    from map_reduce.readers.csv.typed_rows import CONVERTERS  # late: few jobs have some
+    # Imported lazily, because few jobs have converters.
+    from map_reduce.readers.csv.typed_rows import CONVERTERS
 
     return CONVERTERS.bind(functions.converters)
 
 
 @contextmanager
 def _rare_garbage_collection() -> Iterator[None]:
-    """Collect garbage less often, and only among the attempt's own objects.
+    """Run the garbage collector less often, and only on objects that the attempt creates.
 
-    It is not switched off, since reference cycles of user code could fill the memory. The setting
-    is for the whole process, so it is not changed if attempts run in threads or in the script.
+    Collection stays enabled, because reference cycles in user code could exhaust the memory. The
+    settings are process-wide, so they are not changed if attempts run in threads or in the script.
     """
     if is_in_script() or threading.current_thread() is not threading.main_thread():
         yield

@@ -1,4 +1,4 @@
-"""Reads a split as batches of records. ``text_batches.py`` reads those of files."""
+"""Reads a split as batches of records. Splits of files are delegated to ``text_batches.py``."""
 
 from __future__ import annotations
 
@@ -41,18 +41,22 @@ def read_batches(
     is_bad: BadFileTest = lambda path, error: True,
     wanted: WantedCells | None = None,
 ) -> Iterator[Batch]:
-    """Yield the records of a split. ``block`` is the file with its bytes, if it is a block.
+    """Yield the records of a split in batches.
 
-    ``keep_bad``: yield undecodable lines as :class:`Undecodable`, and the unreadable part of a file
-    as one :class:`UnreadableInput`, if ``is_bad`` agrees. ``wanted``: the cells that map needs, if
-    that is known (``readers/columns/``).
+    Args:
+        block: the file that contains the split's bytes, if the split is a block.
+        keep_bad: instead of raising, yield each undecodable line as an :class:`Undecodable`, and
+            the unreadable part of a file as one :class:`UnreadableInput`.
+        is_bad: with ``keep_bad``, decides whether an unreadable file counts as a bad record.
+        wanted: the cells that map needs, if they are known (``readers/columns/``).
 
     Raises:
-        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: see their
-            names; each message names the file.
+        InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: a file is
+            missing, is unreadable, has changed, or cannot be decoded. The message names the file.
     """
     if isinstance(split, FileTexts | FileText | BlockText):
-        from map_reduce.execution.text_batches import read_text_batches  # late: the readers
+        # Imported lazily, because it loads the file readers.
+        from map_reduce.execution.text_batches import read_text_batches
 
         return read_text_batches(split, block, keep_bad, is_bad, wanted)
     if isinstance(split, UnreadFiles):
@@ -84,7 +88,8 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 
 
 def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
-    """Read pickled ([keys], [values]), one after another (``reduce/output_writer.py``)."""
+    """Read a job's results, which are pickles of ([keys], [values])
+    (``reduce/output_writer.py``)."""
     is_inline = split.ref is None and not split.pieces
     with (
         io.BytesIO(split.inline)

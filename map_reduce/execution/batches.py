@@ -1,4 +1,4 @@
-"""Defines the batches in which records are read, and finds out where a record is from."""
+"""Defines the batches in which records are read, and determines where a record came from."""
 
 from __future__ import annotations
 
@@ -21,34 +21,41 @@ from map_reduce.messages.splits import (
 
 
 class Batch(NamedTuple):
-    """Records: ``keys[i]`` and ``values[i]`` are what map is called with."""
+    """A batch of input records. The map function is called with ``keys[i]`` and ``values[i]``."""
 
     positions: Sequence[int]
-    """Numbers by which records are found again in the split: their keys, if those are numbers."""
+    """Numbers that identify the records within the split. They equal the keys if those are numbers.
+    """
 
-    keys: Sequence[Any]  # a range, if they are line numbers or indexes
+    keys: Sequence[Any]
+    """The records' keys. Line numbers and indexes are represented as a range."""
+
     values: Sequence[Any]
     bytes_in: int
-    """How many bytes of the split were read up to the end of this batch."""
+    """Number of bytes of the split that were read up to the end of this batch."""
 
     path: str = ""
-    """The file of the records, if they are from one."""
+    """Path of the file that contains the records, or "" if they do not come from a file."""
 
     number: int | None = None
-    """The number of a single record in the file or input. For others, keys or positions show it."""
+    """The record's number in its file or input, for a batch that consists of a single record.
+
+    If this is None, the number follows from ``keys`` or ``positions``.
+    """
 
     unit: str = "line"
-    """What the numbers in a file count; "" if the record is the whole file."""
+    """Unit of the record numbers in a file, such as "line". Empty if the file is one record."""
 
 
 KEY_UNIT = "key"
-"""The unit of stored :class:`MapArguments` that are from a mapping, or from a job's results."""
+"""``Batch.unit`` of stored :class:`MapArguments` that come from a mapping or a job's results."""
 
 
 class MapArguments(NamedTuple):
-    """A record of an ordinary job, stored for a stage that calls map. People see only its value.
+    """An ordinary job's input record, stored for a later stage that calls the map function.
 
-    The key is None if map ignores it, and it follows from the record's origin.
+    Messages show only the value. The key is None if map ignores it and it can be derived from the
+    record's origin.
     """
 
     key: Any
@@ -59,20 +66,21 @@ class MapArguments(NamedTuple):
 
 
 class UnreadableInput(NamedTuple):
-    """Replaces a file that cannot be read, or the rest of it."""
+    """Placeholder record for a file, or the remainder of a file, that cannot be read."""
 
     reason: str
     size_bytes: int = 0
 
 
 BadFileTest = Callable[[str, InputError], bool]
-"""Whether a file that cannot be read counts as a bad record. Can raise the error instead."""
+"""Callback that decides whether an unreadable file is a bad record. It can also raise the error."""
 
 
 def record_key(split: Split, batch: Batch, index: int) -> Any:
-    """The key of record number ``index`` of a batch of the split.
+    """Return the true key of the record at ``index`` in a batch.
 
-    If map does not use it, it may not have received this one (:func:`lines_before`).
+    A map function that ignores its keys can have received a line number that is relative to the
+    split instead (see :func:`lines_before`).
     """
     key = batch.keys[index]
     before = None if is_numbered(split) else _lines_before(split)
@@ -82,12 +90,12 @@ def record_key(split: Split, batch: Batch, index: int) -> Any:
 def describe_record(
     split: Split, batch: Batch, index: int, *, without_reading: bool = False
 ) -> str:
-    """Describe record number ``index`` of a batch, as in "line 17 of a.txt".
+    """Describe the record at ``index`` in a batch, as in "line 17 of a.txt".
 
-    Lines are counted from 1, as in an editor. Other records have the numbers that map gets.
+    Lines are counted from 1, as in an editor. Other records keep the numbers that map receives.
 
     Args:
-        without_reading: do not read the file to find the true line number.
+        without_reading: do not read the file to determine the absolute line number.
     """
     key = batch.keys[index]
     path = batch.path
@@ -106,27 +114,29 @@ def describe_record(
 
 
 def is_numbered(split: Split) -> bool:
-    """Whether the split's records have their true numbers. If not, map does not use them."""
+    """Return whether the split has absolute record numbers. It does unless map ignores them."""
     return not isinstance(split, FileText) or split.is_numbered
 
 
-@lru_cache(maxsize=16)  # map can ask for the origin of each record
+# The result is cached because map can query the origin of every record.
+@lru_cache(maxsize=16)
 def _lines_before(split: Split) -> int | None:
-    from map_reduce.readers.split_reader import lines_before  # late: it loads the readers
+    # Imported lazily, because it loads the file readers.
+    from map_reduce.readers.split_reader import lines_before
 
     assert isinstance(split, FileText)
     return lines_before(split)
 
 
 def describe_line_base(split: Split, path: str) -> str:
-    """Where the numbers of lines begin."""
+    """Return the file's path, plus the byte offset from which lines are counted if it applies."""
     if isinstance(split, FileText) and not split.is_numbered:
         return f"{path} after byte {split.start:,}"
     return path
 
 
 def record_origin(split: Split, batch: Batch, index: int) -> Origin:
-    """The origin of record number ``index`` of a batch of the split."""
+    """Return the origin of the record at ``index`` in a batch."""
     if batch.number is not None:
         return Origin(batch.path, batch.number)
     if batch.path:
@@ -138,7 +148,8 @@ def record_origin(split: Split, batch: Batch, index: int) -> Origin:
 
 
 def require_block(block: Path | None) -> Path:
-    """Return the file with the bytes of a split that is a block."""
+    """Return the local file of a split that is stored as a block. Raises ValueError if it is
+    None."""
     if block is None:
         raise ValueError("the split is a block, and no file with its bytes was provided")
     return block

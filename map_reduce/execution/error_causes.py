@@ -1,7 +1,7 @@
-"""Classifies exceptions by what can have caused them: the record, or the node that ran the task.
+"""Classifies exceptions by their possible cause: the record, or the node that ran the task.
 
-A record must not be skipped because of the node that it happened to run on. The class
-of an error decides how much evidence is needed before its record counts as bad.
+A record must not be skipped just because it ran on a broken node. An error's classification
+determines how much evidence is needed before its record counts as bad.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _NODE_MESSAGES = re.compile(
     r"|database or disk is full|can't start new thread|No usable temporary directory"
     r"|\(or one of its dependencies\)"
 )
-"""For libraries that report these faults without an error number."""
+"""Messages that indicate a broken node, for libraries that raise errors without an errno."""
 
 _RESOURCE_ERRORS = (
     FileNotFoundError,
@@ -56,27 +56,32 @@ _DAMAGED_DATA_CLASSES = ("BadGzipFile", "UnidentifiedImageError")
 _ACCESS_DENIED = (401, 403, 407)
 
 _REJECTION_CLASSES = (TypeError, ValueError, BadKeyError, InputTypeError, OutputError)
-"""KeyError is omitted, because a row without a column can be a service's error response."""
+"""Exception classes with which the library rejects a value.
+
+KeyError is omitted, because a row with a missing column can be a service's error response.
+"""
 
 
 class Fault(IntEnum):
-    """The possible cause of an error. In a chain of exceptions, the highest value counts."""
+    """The possible cause of an error. A chain of exceptions is classified by its highest value."""
 
     RECORD = 0
-    """The error would be the same everywhere, such as a ValueError."""
+    """An error that would occur on every node, such as a ValueError."""
 
     TEMPORARY = 1
-    """An OSError that does not depend on the node, such as a server's answer 404 or 503, or data
-    that is damaged. A second attempt can succeed."""
+    """An OSError that does not depend on the node, such as an HTTP 404 or 503, or corrupt data.
+
+    A second attempt can succeed.
+    """
 
     RESOURCE = 2
-    """A file, program or setting is missing. Another node can have it."""
+    """A missing file, program or setting, which another node might have."""
 
     ENVIRONMENT = 3
-    """Any other OSError, or a MemoryError. Another process or another node can succeed."""
+    """A MemoryError or an unclassified OSError. Another process or another node can succeed."""
 
     NODE = 4
-    """The node lacks a package, credentials, disk space or descriptors. No record is at fault."""
+    """The node is missing a package, credentials, disk space or file descriptors."""
 
     @property
     def is_local(self) -> bool:
@@ -90,8 +95,10 @@ class Fault(IntEnum):
 
 
 class SetUpAborted(BaseException):
-    """A ``per_worker`` function has failed in an attempt in the script. A worker would be ended, so
-    user code must not catch this."""
+    """Aborts an inline attempt after a ``per_worker`` function has failed.
+
+    A worker would be terminated in this case, so user code must not be able to catch the error.
+    """
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -99,26 +106,28 @@ class SetUpAborted(BaseException):
 
 
 def interrupts_script(error: BaseException | None) -> bool:
-    """Whether this attempt runs in the script, and has to end because of an interruption."""
+    """Return whether the error is an interruption, such as Ctrl-C, of an inline attempt."""
     return error is not None and is_in_script() and is_interruption(error)
 
 
 def is_interruption(error: BaseException) -> bool:
-    """Whether an exception is Ctrl-C, the debugger's ``quit``, or the verdict of a test runner."""
+    """Return whether an exception is Ctrl-C, a debugger's ``quit``, or a test's fail or skip."""
     if isinstance(error, Exception):
         return "bdb" in sys.modules and isinstance(error, sys.modules["bdb"].BdbQuit)
-    is_cancelled = type(error).__name__ == "CancelledError"  # by name: few jobs load asyncio
+    # Compare the class by name to avoid importing asyncio, which few jobs need.
+    is_cancelled = type(error).__name__ == "CancelledError"
     return not (is_cancelled or isinstance(error, SystemExit | GeneratorExit | SetUpAborted))
 
 
 def is_rejection(error: BaseException | None) -> bool:
-    """Whether this library raised the error because it cannot use a result, item or key.
+    """Return whether this library raised the error because it cannot use a result, item or key.
 
-    No user code is in the traceback of such an error. That is also true if the user's function is
-    written in C, such as ``int``, but then the traceback ends at a call instead of a ``raise``.
-    Errors that were passed to :func:`allow_retry` do not count.
+    The traceback of such an error contains no user code. That is also true if the user's function
+    is written in C, such as ``int``, but then the traceback ends at a call instead of a ``raise``.
+    Errors that were passed to :func:`allow_retry` do not count as rejections.
     """
-    from map_reduce.util.bytecode import is_raise  # late: few tasks fail
+    # Imported lazily, because few tasks fail.
+    from map_reduce.util.bytecode import is_raise
 
     if not isinstance(error, _REJECTION_CLASSES) or user_frames(error.__traceback__):
         return False
@@ -129,24 +138,25 @@ def is_rejection(error: BaseException | None) -> bool:
 
 
 def can_report_failure(result: object) -> bool:
-    """Whether functions commonly return such a value to report a temporary failure."""
+    """Return whether functions commonly return this kind of value to report a temporary failure."""
     is_empty = result is None or result is False or (type(result) is list and not result)
     return is_empty or isinstance(result, str | bytes | BaseException)
 
 
 def allow_retry(error: Exception) -> Exception:
-    """Mark and return the error for an unusable result that another call can correct."""
+    """Mark the error about an unusable result as retryable, and return the error."""
     vars(error)["_allows_retry"] = True
     return error
 
 
 def classify(error: BaseException | None) -> Fault:
-    """Classify an exception together with its causes and the members of its groups."""
+    """Classify an exception, taking its causes and the members of exception groups into account."""
     fault = Fault.RECORD
     for current, is_cause in _related_errors(error):
         current_fault = _classify_one(current)
         if current_fault is Fault.NODE and not is_cause:
-            current_fault = Fault.RESOURCE  # a fallback failed, perhaps because of the record
+            # The node's error was handled and the fallback failed, possibly because of the record.
+            current_fault = Fault.RESOURCE
         fault = max(fault, current_fault)
     return fault
 
@@ -154,11 +164,13 @@ def classify(error: BaseException | None) -> Fault:
 def _classify_one(error: BaseException) -> Fault:
     if isinstance(error, ImportError) or _is_incomplete_module(error):
         return Fault.NODE
-    # These messages often quote the record, which can contain any text.
+    # Ignore the messages of these errors, because they often quote the record, which can contain
+    # any text.
     quotes_record = isinstance(error, ValueError | KeyError) or is_rejection(error)
     message = "" if quotes_record else _join_text_arguments(error)
     if isinstance(error, OSError) and error.errno is not None:
-        message = str(error.strerror)  # without the file's name
+        # Unlike str(error), strerror does not include the file name.
+        message = str(error.strerror)
         if error.errno in _NODE_ERRNOS:
             return Fault.NODE
     if _reports_os_errors(error) and _NODE_MESSAGES.search(message):
@@ -183,17 +195,17 @@ def _classify_one(error: BaseException) -> Fault:
 
 
 def _reports_os_errors(error: BaseException) -> bool:
-    """Whether libraries use this class to report errors of the operating system."""
+    """Return whether libraries use this error's class to report operating system errors."""
     return isinstance(error, OSError | RuntimeError) or type(error).__name__ == "OperationalError"
 
 
 def _is_incomplete_module(error: BaseException) -> bool:
-    """Whether a name is missing because a module of the script could not be imported here."""
+    """Return whether a NameError can be due to a script module that failed to import here."""
     return isinstance(error, NameError) and bool(PROCESS.problems)
 
 
 def _is_missing_variable(error: BaseException) -> bool:
-    """Whether ``os.environ`` raised the error."""
+    """Return whether the error is a KeyError for a missing environment variable."""
     last = _innermost(error.__traceback__)
     is_from_os = last is not None and last.tb_frame.f_globals is vars(os)
     return isinstance(error, KeyError) and is_from_os
@@ -204,15 +216,17 @@ def _join_text_arguments(error: BaseException) -> str:
 
 
 def _http_status(error: OSError) -> int | None:
-    """The status in an HTTPError of urllib or requests."""
+    """Return the status code of an HTTPError from urllib or requests, or None for other errors."""
     attributes = vars(error)
     status = attributes.get("code") or getattr(attributes.get("response"), "status_code", None)
     return status if isinstance(status, int) else None
 
 
 def _related_errors(error: BaseException | None) -> Iterator[tuple[BaseException, bool]]:
-    """Yield the error and those that led to it, each with whether it is a cause of the error, and
-    not only one that was being handled."""
+    """Yield ``(exception, is_cause)`` for the error and for each exception that led to it.
+
+    ``is_cause`` is False for an exception that was merely being handled when the error occurred.
+    """
     pending = [] if error is None else [(error, True)]
     seen: set[int] = set()
     while pending and len(seen) < CHAIN_LENGTH_MAX:
@@ -226,16 +240,21 @@ def _related_errors(error: BaseException | None) -> Iterator[tuple[BaseException
         elif (context := current.__context__) is not None:
             if not current.__suppress_context__:
                 pending.append((context, is_cause and _replaces(current, context)))
-            elif _classify_one(context) in (Fault.RESOURCE, Fault.NODE):  # raise … from None
+            elif _classify_one(context) in (Fault.RESOURCE, Fault.NODE):
+                # `raise … from None` must not hide that the node is missing something.
                 pending.append((context, is_cause))
         if any(kind.__name__ == "BaseExceptionGroup" for kind in type(current).__mro__):
             pending += [(member, is_cause) for member in getattr(current, "exceptions", ())]
 
 
 def _replaces(error: BaseException, handled: BaseException) -> bool:
-    """Whether the ``except`` block that caught ``handled`` raised the error with its own ``raise``
-    statement, or ended the program."""
-    from map_reduce.util.bytecode import is_raise  # late: few errors have a context
+    """Return whether ``error`` was raised deliberately in place of ``handled``.
+
+    That is the case if the ``except`` block that caught ``handled`` raised the error with its own
+    ``raise`` statement, or exited the program.
+    """
+    # Imported lazily, because few errors have a context.
+    from map_reduce.util.bytecode import is_raise
 
     last = _innermost(error.__traceback__)
     caught = handled.__traceback__

@@ -1,8 +1,8 @@
 """Formats exceptions and user data for error messages.
 
-A user's ``__str__`` or ``__repr__`` can raise anything, and can return a text of any length. The
-functions here work all the same, and limit the length. Tracebacks show only the frames of user code
-and of the libraries that it calls.
+A user's ``__str__`` or ``__repr__`` can raise anything, and can return a string of any length. The
+functions in this module tolerate such errors, and truncate long strings. Tracebacks show only the
+frames of user code and of the libraries that it calls.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _HELPING_MODULES = (
     "concurrent.futures._base",
     "multiprocessing.pool",
 )
-"""Their frames only pass calls and data between the library and the user's code."""
+"""Modules that only relay calls and data to user code, and are omitted from tracebacks."""
 _TWO_VALUES = r"a b|x y|left right|acc \w+|(\w+)1 \1[2]"
 _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
     MapError: "map is called with two arguments, as in def map(number, item). For a list these "
@@ -57,15 +57,15 @@ _SIGNATURE_HINTS: dict[type[MapReduceError], str] = {
 
 
 def names_two_values(code: CodeType) -> bool:
-    """Whether a function's arguments are named as people name two values of one kind."""
+    """Return whether a function's parameter names suggest two like values, such as ``a, b``."""
     return re.fullmatch(_TWO_VALUES, " ".join(code.co_varnames[: code.co_argcount])) is not None
 
 
 def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]:
-    """Explain how the function is called, if that is likely to help.
+    """Yield a hint about the function's expected signature, if that is likely to help.
 
-    It is if the call itself failed and nothing in the function ran, or if reduce failed on the list
-    of values, as ``a + b`` does, or if its arguments have such names.
+    It is likely to help if the call failed before the function's body ran, if reduce failed on the
+    list of values (as ``a + b`` does), or if reduce has parameter names such as ``a, b``.
     """
     if type(error).__name__ == "BdbQuit":
         yield (
@@ -75,7 +75,8 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
         )
     codes = [entry.tb_frame.f_code for entry in _walk_traceback(error.__traceback__)]
     files = [code.co_filename for code in codes]
-    is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files  # other arguments
+    # A pipeline's steps have other signatures, so the hints do not apply to them.
+    is_step = (_FUSION_FILE if kind is MapError else _FOLDING_FILE) in files
     if kind not in _SIGNATURE_HINTS or not files or is_step:
         return
     called = [code for code in codes if not code.co_filename.startswith(_EXECUTION_FOLDER)]
@@ -91,7 +92,7 @@ def call_hint(kind: type[MapReduceError], error: BaseException) -> Iterator[str]
 
 
 def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
-    """The error, its cause or context, and so on."""
+    """Yield the error, followed by a limited number of its chained causes or contexts."""
     for _ in range(_CAUSES_MAX + 1):
         if error is None:
             return
@@ -100,7 +101,7 @@ def exception_chain(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def memory_advice(memory_mb_max: int) -> str:
-    """Explain what to do if memory has run out."""
+    """Return a hint about what to do after a worker has run out of memory."""
     if memory_mb_max:
         return (
             f"the worker process can use {memory_mb_max} MiB; the limit is "
@@ -111,7 +112,7 @@ def memory_advice(memory_mb_max: int) -> str:
 
 
 def explain_limit(error: BaseException | None) -> str:
-    """Name the limit of this worker process that can have caused the error; "" if there is none."""
+    """Describe the worker's resource limit that may have caused the error, or return ""."""
     for cause in exception_chain(error):
         if isinstance(cause, MemoryError):
             return memory_advice(PROCESS.memory_mb_max)
@@ -125,7 +126,7 @@ def format_attempt(node: str, attempt: AttemptId) -> str:
 
 
 def format_error(error: BaseException | None) -> str:
-    """``ValueError: its text``, as at the end of a traceback, even if its ``__str__`` fails."""
+    """Format an error as ``ValueError: message``, even if its ``__str__`` raises."""
     kind = type(error)
     name = kind.__qualname__
     if kind.__module__ not in ("builtins", "__main__"):
@@ -141,23 +142,23 @@ def format_error(error: BaseException | None) -> str:
 
 
 def format_value(value: Any) -> str:
-    """The shortened repr of a record, key or value, even if its ``__repr__`` fails."""
+    """Return the truncated repr of a record, key or value, even if its ``__repr__`` raises."""
     return errors.shown(value, RECORD_CHARACTERS_MAX)
 
 
 def describe_key(key: Any) -> str:
-    """Name a group, such as "key 'x'". The key of an ``aggregate`` without ``by`` is empty."""
+    """Describe a group, as in "key 'x'". An ``aggregate`` without ``by`` has an empty key."""
     is_empty = type(key) is tuple and not key
     return "the group without a key" if is_empty else f"key {format_value(key)}"
 
 
 def sanitize_text(text: str) -> str:
-    """Remove secrets, and replace lone surrogates, which occur in names that are not UTF-8."""
+    """Redact secrets, and escape lone surrogates, which occur in names that are not valid UTF-8."""
     return redact(text).encode("utf-8", "backslashreplace").decode()
 
 
 def user_frames(traceback: TracebackType | None) -> list[TracebackType]:
-    """The entries of a traceback that are not this library's, outermost first."""
+    """Return the traceback entries that are outside this library, outermost first."""
     return [
         entry
         for entry in _walk_traceback(traceback)
@@ -167,7 +168,7 @@ def user_frames(traceback: TracebackType | None) -> list[TracebackType]:
 
 
 def format_frames(traceback: TracebackType | None) -> Iterator[str]:
-    """Yield the lines of a traceback of user code. Of a long one, the middle is left out."""
+    """Yield the lines of a traceback of user code, omitting the middle of a long traceback."""
     frames = user_frames(traceback)
     for index, entry in enumerate(frames):
         if FRAMES_MAX // 2 <= index < len(frames) - FRAMES_MAX // 2:
@@ -189,7 +190,7 @@ def _walk_traceback(traceback: TracebackType | None) -> Iterator[TracebackType]:
 
 
 def format_group_members(error: BaseException) -> Iterator[str]:
-    """Yield the exceptions in an exception group."""
+    """Yield a line for each of the first few exceptions in an exception group."""
     parts = getattr(error, "exceptions", ())
     if isinstance(parts, tuple):
         for part in parts[:_GROUP_MEMBERS_MAX]:
@@ -198,7 +199,7 @@ def format_group_members(error: BaseException) -> Iterator[str]:
 
 
 def format_causes(error: BaseException) -> Iterator[str]:
-    """Yield a line for each exception that led to this one."""
+    """Yield a line for each chained exception that led to ``error``."""
     seen = {id(error)}
     for _ in range(_CAUSES_MAX):
         cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)

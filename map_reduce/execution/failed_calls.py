@@ -8,10 +8,10 @@ from typing import Any
 from map_reduce.pickling import PROTOCOL
 
 CALL_BYTES_MAX = 16 << 10
-"""The limit for a call that ends its task. Longer ones are not sent."""
+"""Maximum pickled size of a call that fails its task. Larger calls are not sent."""
 
 SKIPPED_CALL_BYTES_MAX = 1 << 10
-"""The limit for a call whose record is skipped: a job can have a hundred of these."""
+"""Maximum pickled size of a call whose record is skipped. A job can keep a hundred such calls."""
 
 
 class _BoundedFile(io.BytesIO):
@@ -26,7 +26,7 @@ class _BoundedFile(io.BytesIO):
 
 
 def pickle_call(phase: str, arguments: tuple[Any, Any] | None, bytes_max: int) -> bytes:
-    """Pickle ("map" or "reduce", arguments). Returns b"" if they are too long or do not pickle."""
+    """Pickle ``(phase, arguments)``. Return b"" if the arguments are too large or not picklable."""
     if arguments is None:
         return b""
     from map_reduce.pickling import pickler

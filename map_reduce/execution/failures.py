@@ -1,8 +1,8 @@
-"""Turns an error in user code into the failure that the author of the job reads.
+"""Converts errors in user code into the failure reports that users see.
 
-User code can raise anything anywhere. So the inner code wraps every such error in one exception,
-:class:`UserCodeFailure`, which says whose fault it is and at which record or key. Only
-``attempt.run_attempt`` turns it into a :class:`~map_reduce.messages.Failure`::
+User code can raise any exception at any point. The execution code wraps all of these errors in
+:class:`UserCodeFailure`, which identifies the function and the record or key that failed. Only
+``attempt.run_attempt`` converts it into a :class:`~map_reduce.messages.Failure`::
 
     ZeroDivisionError: division by zero
       in map, at line 17 of /data/a.txt: 'a,b,c…'
@@ -10,9 +10,9 @@ User code can raise anything anywhere. So the inner code wraps every such error 
       File "job.py", line 12, in map
         return 1 / 0
 
-It shows only frames of user code and of libraries that user code calls, with source lines if the
-file is on the node. The messages about attempts that did not end by themselves look alike: what
-happened, and below it where.
+The traceback shows only the frames of user code and of the libraries that it calls, with source
+lines if the file is on the node. Reports of attempts that crashed or were killed have the same
+layout: first what happened, and then where.
 """
 
 from __future__ import annotations
@@ -70,10 +70,10 @@ DETERMINISTIC_ERRORS = (NameError, SyntaxError, CounterError)
 
 
 class RecordLocation(NamedTuple):
-    """Identifies a record or key, so that another attempt finds it again (``messages.Suspect``).
+    """Identifies a record or key, so that another attempt can find it (see ``messages.Suspect``).
 
     Attributes:
-        call: the arguments of the user's function, if known.
+        call: the arguments of the user's function, if they are known.
     """
 
     phase: str
@@ -84,15 +84,23 @@ class RecordLocation(NamedTuple):
 
 
 class UserCodeFailure(Exception):
-    """The attempt ends because of user code or its results.
+    """Raised when an attempt fails because of user code or the values that it returns.
 
     Args:
-        kind: whose fault it is.
-        where: "in map, at line 17 of /data/a.txt: 'a,b,c…'", or "".
-        headline: what happened; by default the text of ``original``.
+        kind: the error class to report, which identifies the function that failed.
+        where: a location such as "in map, at line 17 of /data/a.txt: 'a,b,c…'", or "".
+        headline: what happened. Defaults to the message of ``original``.
         original: the exception that user code raised, if any.
-        location: the record or key at fault, if there is one.
-        unpicklable: whether a result of user code does not pickle.
+        location: the record or key that failed, if any.
+        unpicklable: whether the failure is about a result that cannot be pickled.
+
+    Attributes:
+        step: the pipeline step that failed, if ``where`` names a step.
+        items: a tuple with the item that this step received, or () if the item is unknown.
+        items_lost: a lower bound for the number of other items that the record had produced.
+        is_further_item: whether another item of the same record or key was skipped earlier.
+        is_separated: whether the good items of the same record or key were kept.
+        is_final: whether the record has used up the retries that the job allows.
     """
 
     def __init__(
@@ -112,38 +120,38 @@ class UserCodeFailure(Exception):
         self.original = original
         self.location = location
         self.unpicklable = unpicklable
-        self.step: StepLabel | None = None  # of a pipeline, if ``where`` names it
-        self.items: tuple[Any, ...] = ()  # the item that this step got, if that is known
-        self.items_lost = 0  # how many other items were made from the record, at least
-        self.is_further_item = False  # another item of its record or key was skipped before it
-        self.is_separated = False  # the good items of its record or key have gone on
-        self.is_final = False  # the function was called for the record as often as the job wants
+        self.step: StepLabel | None = None
+        self.items: tuple[Any, ...] = ()
+        self.items_lost = 0
+        self.is_further_item = False
+        self.is_separated = False
+        self.is_final = False
 
     def name_step(self, step: StepLabel | None) -> None:
-        """Say in which step of a pipeline this has happened, unless that is known already."""
+        """Attribute the failure to a pipeline step, unless it already has a step."""
         if step is not None and self.step is None and self.kind is not BadRecordsError:
             detail = self.where.removeprefix("in reduce, ").removeprefix("from map, ")
             self.step, self.where = step, f"in {step.text}{', ' if detail else ''}{detail}"
 
     @property
     def fault(self) -> Fault:
-        """What can have caused the error: the record, or the node."""
+        """The possible cause of the error, such as the record or the node."""
         return classify(self.__cause__ if self.original is None else self.original)
 
     @property
     def is_out_of_memory(self) -> bool:
-        """Whether user code needs more memory than its limit."""
+        """Whether user code failed with a MemoryError, directly or as a chained cause."""
         return any(isinstance(error, MemoryError) for error in exception_chain(self.original))
 
     @property
     def is_certain(self) -> bool:
-        """Whether another try would certainly fail in the same way.
+        """Whether a retry would certainly fail in the same way.
 
-        True for results that this library rejects, for undefined names, and for exceptions that
-        end programs. A retry would only repeat the side effects of the user's function.
+        This is true for results that the library rejects, for undefined names, and for exceptions
+        such as SystemExit. A retry would only repeat the side effects of the user's function.
         """
         error = self.original
-        # The rejected item can be an earlier step's report of a temporary failure.
+        # An earlier step may have returned the rejected item to report a temporary failure.
         can_be_temporary = any(map(can_report_failure, self.items))
         return (
             bool(self.headline)
@@ -159,19 +167,22 @@ class UserCodeFailure(Exception):
             return True
         if isinstance(self.original, SetUpAborted) or interrupts_script(self.original):
             return True
-        if isinstance(self.original, FunctionError):  # it used a value that could not be sent
+        # The function used a value that could not be sent to the worker.
+        if isinstance(self.original, FunctionError):
             return True
         return self.location is None and not self.unpicklable and self.kind is not CombineError
 
     @property
     def frames(self) -> str:
-        """The lines of the outermost frames, each after a newline. Those of libraries that the
-        user's function calls come later."""
+        """The outermost frames of the traceback, with a newline before each line.
+
+        The user's own function comes first, so only the libraries that it calls can be truncated.
+        """
         lines = format_frames(getattr(self.original, "__traceback__", None))
         return sanitize_text("\n".join(["", *islice(lines, FRAME_LINES_MAX)]))
 
     def bad_record(self) -> BadRecord:
-        """Describe the record that is skipped."""
+        """Return the description of the skipped record or key for the attempt's tally."""
         location = self.location or RecordLocation("", -1, self.where, "")
         error = shortened(self.headline or format_error(self.original), ERROR_CHARACTERS_MAX)
         where = shortened(location.where, WHERE_CHARACTERS_MAX)
@@ -181,7 +192,7 @@ class UserCodeFailure(Exception):
         )
 
     def failed(self, attempt: AttemptId, node: str, advice: str = "") -> Failed:
-        """Return the outcome of the attempt, which says whether and where to try again."""
+        """Return the attempt's outcome, which specifies whether and where to retry the task."""
         if isinstance(self.original, SetUpAborted):
             return describe_set_up_failure(attempt, node, self.original.text, is_local=False)
         suspect = None
@@ -195,12 +206,13 @@ class UserCodeFailure(Exception):
         return Failed(failure, retry=retry, suspect=suspect, is_local=fault.is_local)
 
     def failure(self, attempt: AttemptId, node: str, advice: str = "") -> Failure:
-        """Return the failure as data, with everything that users need."""
+        """Return a serializable report with the location, hints and traceback of the failure."""
         error = self.original
         lines = [self.headline or format_error(error)]
         if self.where:
             lines.append(f"  {self.where}")
-        if self.kind is ReduceError and attempt.phase == "map":  # a small job has only this task
+        # A small job runs both phases in a single map task.
+        if self.kind is ReduceError and attempt.phase == "map":
             attempt = replace(attempt, phase="map and reduce")
         lines.append(f"  {format_attempt(node, attempt)}")
         advice = advice or explain_limit(error)
@@ -220,7 +232,7 @@ class UserCodeFailure(Exception):
 
 
 class ItemsEscaped(Exception):
-    """A record that could be skipped has failed after some of its items had gone on."""
+    """Raised when a skippable record fails after some of its items have already been emitted."""
 
     def __init__(self, failure: UserCodeFailure) -> None:
         super().__init__(failure)
@@ -228,8 +240,11 @@ class ItemsEscaped(Exception):
 
 
 def _list_explanations(error: BaseException | None) -> list[str]:
-    """Return what can explain an error: the warnings, which a failed job does not raise, and in
-    what this process differs from the script."""
+    """Return messages that might explain an error.
+
+    These are the ways in which this process differs from the script, and the attempt's warnings,
+    which a failed job would otherwise not show.
+    """
     texts = [text for _, text in warnings_so_far()]
     explanation = PROCESS.explain(error)
     return texts if any(explanation in text for text in texts) else [explanation, *texts]
@@ -240,7 +255,8 @@ def _pickle_error(error: BaseException) -> bytes:
 
     try:
         return exceptions.pickle_exception(error)
-    except (ImportError, OSError, MemoryError):  # for lack of files or memory, nothing is imported
+    except (ImportError, OSError, MemoryError):
+        # Imports fail if the process is out of memory or file descriptors, so use plain pickle.
         is_plain = type(error).__module__ == "builtins" and all(
             type(value) in (str, int, NoneType) for value in error.args
         )
@@ -248,8 +264,7 @@ def _pickle_error(error: BaseException) -> bytes:
 
 
 def release_frames(error: BaseException | None) -> None:
-    """Free the variables of the functions that ended with this error, so that there is memory to
-    report it."""
+    """Clear the local variables in an error's tracebacks, to free the memory for reporting it."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -258,36 +273,38 @@ def release_frames(error: BaseException | None) -> None:
 
 
 def to_failure(error: MapReduceError, attempt: AttemptId, node: str) -> Failure:
-    """Turn one of this library's own errors into data."""
+    """Convert one of the library's own errors into a serializable failure."""
     return Failure(
         type(error).__name__, sanitize_text(f"{error}\n  {format_attempt(node, attempt)}")
     )
 
 
 def describe_set_up_failure(attempt: AttemptId, node: str, text: str, is_local: bool) -> Failed:
-    """The outcome of an attempt in which a ``per_worker`` function failed. It blames no record."""
+    """Return the outcome of an attempt whose ``per_worker`` function failed. No record is
+    blamed."""
     headline, newline, details = text.partition("\n")
     message = f"{headline}\n  {format_attempt(node, attempt)}{newline}{details}"
     return Failed(Failure(FunctionError.__name__, message), retry=is_local, is_local=is_local)
 
 
 def to_failed_outcome(error: MapReduceError, attempt: AttemptId, node: str) -> Failed:
-    """The outcome of an attempt that ended with one of this library's own errors."""
+    """Return the outcome of an attempt that raised one of the library's own errors."""
     is_local = classify_library_error(error).is_local
     return Failed(to_failure(error, attempt, node), retry=is_local, is_local=is_local)
 
 
 def classify_library_error(error: MapReduceError) -> Fault:
-    """Classify an error of reading input or of loading functions."""
+    """Classify an error that occurred while reading input or loading functions."""
     fault = classify(error)
     cause = error.__cause__
     if fault is Fault.NODE or isinstance(error, CredentialsError):
         return Fault.NODE
     if isinstance(cause, OSError) and cause.errno is not None:
         return Fault.ENVIRONMENT
-    if isinstance(cause, AttributeError):  # in unpickling: another version of a package
+    # During unpickling, an AttributeError means that the node has another version of a package.
+    if isinstance(cause, AttributeError):
         return Fault.NODE
     if isinstance(error, InputMissingError):
         return Fault.RESOURCE
-    # An OSError without a number is how decompressors report a damaged file.
+    # Decompressors report a corrupt file with an OSError that has no errno.
     return fault if fault is Fault.RESOURCE else Fault.RECORD

@@ -1,6 +1,7 @@
 """Loads the user's functions in a worker process.
 
-Every process does this, so all that it needs is imported here, and thus in the fork server.
+Every worker runs this code, so its dependencies are imported at the top of the module, where the
+fork server preloads them.
 """
 
 from __future__ import annotations
@@ -37,37 +38,38 @@ if TYPE_CHECKING:
     from map_reduce.util.key_type_warnings import GroupKeys
 
 SEARCHED_BYTES_MAX = 16 << 20
-"""If larger functions do not unpickle, there is no search for the variable that is the reason."""
+"""Maximum pickle size for which we search for the variable that made unpickling fail."""
 
 
 class LoadedFunctions(NamedTuple):
-    """The functions of a job, or of one task of a pipeline (``stages.py``).
+    """The unpickled functions of a job, or of one task of a pipeline (``stages.py``).
 
     Attributes:
         sorts: whether results are sorted by key.
-        bounds: returns the keys that cut the ranges, if the attempt's order does not have them.
-        step: the step that takes the pairs of map, for messages.
-        open_writer: creates the writer of the task's results, from a path and whether its digest is
-            needed. A map task that has one shuffles nothing, and writes its pairs there.
-        limit: such a task ends as soon as it has this many pairs.
-        flattens: whether reduce returns any number of results for a key, as an iterable.
-        growth_bytes_max: the task spills when its data takes this much memory, even if there is
-            room for more.
-        ready_made: a ready-made map that gives the same pairs as ``map``, if it raises no error;
-            or the columns of which ``map`` makes the pairs of an ``aggregate``.
-        managed: what ``map`` calls first, if its stage has limits for calls.
-        converters: the functions in ``types=`` of the job's inputs, by their numbers.
-        group_keys: gets the keys that are reduced, for a warning.
-        unread: columns that the rows for ``map`` can lack, unless a bad one has to be shown.
-        has_steps: whether a reduce that flattens runs functions of the user.
-        skipper: that of the borders among these functions, if there are any.
-        border: the first one among the steps of ``map``, if there are any.
-        batch_records: how many records fill the first batch of ``map``; 1 if that is unknown.
-        has_batches: whether ``map`` calls a function of the user with batches.
-        shows_borders: whether results can depend on where map tasks end, as a job's parts do.
-        combiner_shows_borders: whether they can because of the combiner.
-        recut: turns the records that are read into those that ``map`` takes and a task counts.
-        saving_input: the stage and its input that would only save the results of this reduce task.
+        bounds: returns the keys that separate the sort ranges, if the attempt's order omits them.
+        step: the step that receives the pairs from ``map``, for error messages.
+        open_writer: creates the writer for the task's results, given a path and whether a digest is
+            needed. If this is set, a map task writes its pairs there instead of shuffling them.
+        limit: the number of pairs after which a task with ``open_writer`` stops.
+        flattens: whether reduce returns an iterable with any number of results for each key.
+        growth_bytes_max: the size at which the task spills its data, even if more memory is free.
+        ready_made: a built-in map that produces the same pairs as ``map`` unless it raises, or the
+            columns from which ``map`` builds the pairs of an ``aggregate``.
+        managed: the first function that ``map`` calls, if the stage has call limits.
+        converters: the functions in the ``types=`` of the job's inputs, by number.
+        group_keys: inspects the keys that are reduced, in order to warn about their types.
+        unread: the columns that can be omitted from the input rows, except to display a bad row.
+        has_steps: whether a flattening reduce runs user functions.
+        skipper: skips single items at the skip boundaries among these functions, if there are any.
+        border: the first skip boundary among the steps of ``map``, if any.
+        batch_records: the number of records that fill the first batch of ``map``, or 1 if unknown.
+        has_batches: whether ``map`` calls a user function with batches.
+        shows_borders: whether results can depend on the boundaries between map tasks, as the parts
+            of a job's output do.
+        combiner_shows_borders: whether the combiner can make results depend on these boundaries.
+        recut: regroups the input into the records that ``map`` receives and that a task counts.
+        saving_input: the stage and input numbers of a later stage that would do nothing but save
+            the results of this reduce task.
     """
 
     map: Callable[[Any, Any], Any]
@@ -102,18 +104,19 @@ def load_functions(
     """Unpickle a job's :class:`JobFunctions`.
 
     Args:
-        memory_mb_max: the memory limit of this process in MiB, for messages; 0: no limit.
-        own_buffers: the memory of large arrays that the pickle has left out.
+        memory_mb_max: this process's memory limit in MiB, for error messages. 0 means no limit.
+        own_buffers: the pickle's out-of-band buffers, which contain large arrays.
 
     Raises:
-        FunctionError: the functions do not unpickle here, for example because a module is missing,
-            or they do not fit in memory.
+        FunctionError: the functions cannot be unpickled in this process, for example because a
+            module is missing, or they do not fit in memory.
     """
     try:
         with script_imports.loading_functions():
             loaded = load(pickled, "the functions of the job", buffers=own_buffers)
     except FunctionError as error:
-        if find_endless_import(str(error)):  # the search below would start the job once more
+        # If an import starts the job, the search below would start that job again.
+        if find_endless_import(str(error)):
             raise
         if not isinstance(pickled, bytes):
             pickled.seek(0)
@@ -151,11 +154,10 @@ def load_functions(
 
 
 def open_functions(path: Path | None) -> Path | memoryview | None:
-    """Return the argument for :func:`start_job`: the mapped file if the functions have large
-    arrays, otherwise the path.
+    """Memory-map the pickled functions if they contain large arrays, or else return their path.
 
-    Call this before memory is limited. The mapping is shared, but the kernel's limit would count
-    it as reserved memory.
+    The result is the argument for :func:`start_job`. Call this before setting the memory limit:
+    although the mapping is shared, the kernel would count it against the limit.
 
     Raises:
         OSError: the file cannot be read.
@@ -164,35 +166,41 @@ def open_functions(path: Path | None) -> Path | memoryview | None:
 
 
 def start_job(order: StartAttempt, pickled: Path | memoryview | None) -> LoadedFunctions:
-    """Load the functions of the process's job.
+    """Set up a worker process for its job, and load the job's functions.
 
-    Called once in each process, in its main thread, before any user code runs. This is the place to
-    set up what a job needs in its process.
+    This is called once per process, in the main thread, before any user code runs. Any other
+    per-process setup that a job needs belongs here.
 
     Args:
-        order: the first attempt, which may also be a check of the functions.
-        pickled: the file with the functions, or None if they are inline in the order.
+        order: the order for the first attempt, which can also be a check of the functions.
+        pickled: the file that contains the functions, or None if they are inline in the order.
 
     Raises:
-        FunctionError: the functions do not unpickle.
+        FunctionError: the functions cannot be unpickled.
         OSError: the file cannot be read.
     """
     receive_secrets(order.functions.secrets)
     script_imports.add_pending(order.functions.modules)
-    if known_secrets():  # a failure needs this module, and can leave no file or memory to import it
+    # Reporting a failure needs this module. Import it now, because the process may be out of memory
+    # or file descriptors by then.
+    if known_secrets():
         import_module("map_reduce.util.secret_values")
     if pickled is None:
         return load_functions(order.functions.inline, order.rules.memory_mb_max)
     if isinstance(pickled, memoryview):
         data, own_buffers = buffers.unpack(pickled)
         return load_functions(data, order.rules.memory_mb_max, own_buffers)
-    with open(pickled, "rb") as file:  # so that large data is in memory only once
+    # Unpickle directly from the file, so that large data is in memory only once.
+    with open(pickled, "rb") as file:
         return load_functions(file, order.rules.memory_mb_max)
 
 
 def assemble_functions(given: JobFunctions) -> LoadedFunctions:
-    """Return the functions as tasks call them. A ready-made reducer adds its combiner. If the job
-    asks for it, values are sorted for reduce, and its results are formatted as text."""
+    """Wrap a job's functions in the form in which tasks call them.
+
+    A built-in reducer adds its combiner. Depending on the job's options, the values are sorted
+    before reduce, and the results are formatted as text.
+    """
     functions = _add_combiner(given)._replace(
         converters=given.converters,
         combiner_shows_borders=reducers_show_borders(given.reduce, given.combine),
@@ -203,8 +211,10 @@ def assemble_functions(given: JobFunctions) -> LoadedFunctions:
 
 
 def reducers_show_borders(reduce: Any, combine: Any) -> bool:
-    """Whether results can depend on which values are combined first, as a sum of floats does.
-    The combiners that ready-made reducers add are exact."""
+    """Return whether results can depend on how values are grouped for combining, as float sums do.
+
+    The combiners that built-in reducers add are exact.
+    """
     if isinstance(reduce, reducers.Reducer) and combine in (None, reduce):
         return reduce.combines and reduce.has_user_code
     return combine is not None
@@ -229,18 +239,18 @@ def _add_combiner(given: JobFunctions) -> LoadedFunctions:
 
 
 def adds_up(functions: LoadedFunctions) -> bool:
-    """Whether values can be added as they come."""
+    """Return whether the job sums its values, so that they can be added as they are produced."""
     reduce = unwrap_reduce(functions.reduce)
     function = reduce if functions.combine is None else functions.combine
     return function == reducers.sum.combine or reduces_by_adding(function)
 
 
 def has_optional_combiner(functions: LoadedFunctions) -> bool:
-    """Whether the combiner is the one that a ready-made reducer has added."""
+    """Return whether the combiner was added by a built-in reducer, rather than by the user."""
     reduce = unwrap_reduce(functions.reduce)
     return isinstance(reduce, reducers.Reducer) and functions.combine == reduce.combine
 
 
 def reduces_by_adding(function: Any) -> bool:
-    """Whether a reducer returns the sum if all values are ints."""
+    """Return whether a reducer is known to return the sum of its values if they are all ints."""
     return function is reducers.sum or isinstance(function, PlainSum)

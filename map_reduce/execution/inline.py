@@ -1,18 +1,18 @@
-"""Lets attempts run in the script's own process, as those of ``ServerInterface("inline")`` do.
+"""Runs attempts in the script's own process, for ``ServerInterface("inline")``.
 
-An attempt usually has a process to itself, which serves one job and is then killed. The script
-outlives its jobs, and its settings belong to the user. So the pool enters :func:`in_script` around
-each attempt, passes :func:`create_gauge` to it, and calls :func:`end_job` where another pool would
-end the job's worker processes. Code that has to know asks ``util/job_local.py``.
+An attempt normally has its own process, which serves one job and is then killed. In contrast, the
+script outlives its jobs, and its settings belong to the user. So the inline pool wraps each attempt
+in :func:`in_script`, passes it the gauge from :func:`create_gauge`, and calls :func:`end_job` when
+another pool would terminate the job's workers. Code detects this mode with ``util/job_local.py``.
 
-In the script, an attempt differs from a worker's in these ways:
+An inline attempt differs from an attempt in a worker as follows:
 
-- It leaves the garbage collector, the signals and the streams alone, and puts back the random
-  generators that it has seeded.
-- Calls with limits are made one at a time, by the attempt's thread (``calls/inline.py``).
-- A record whose function has failed counts as bad at once, without a second try.
-- Ctrl-C and the debugger's ``quit`` end the attempt, even if it skips bad records.
-- The script has another hash seed, so cached pairs are partitioned again (``cache/attempt.py``).
+- It does not change the garbage collector, the signal handlers or the standard streams, and it
+  restores the random generators that it has seeded.
+- Calls with call limits run one at a time, in the attempt's thread (``calls/inline.py``).
+- A record whose function fails counts as bad immediately, without a second try.
+- Ctrl-C and the debugger's ``quit`` abort the attempt, even if it skips bad records.
+- The script has a different hash seed, so cached pairs are repartitioned (``cache/attempt.py``).
 """
 
 from __future__ import annotations
@@ -28,15 +28,17 @@ _jobs: dict[str, ScriptJob] = {}
 
 @contextmanager
 def in_script(job_id: str = "") -> Iterator[None]:
-    """Surround an attempt or a lane of this job."""
+    """Mark the ``with`` block as an inline attempt or call stream of the given job."""
     job = _jobs.setdefault(job_id, ScriptJob())
     with _entered(job), job.after_attempt:
         yield
 
 
 def end_job(job_id: str = "") -> None:
-    """Clean up the job's ``per_worker`` values, and forget the job. Call this in the thread that
-    has run its attempts, if possible. It does nothing for an unknown job."""
+    """Clean up an inline job's ``per_worker`` values, and discard the job's state.
+
+    If possible, call this in the thread that ran the job's attempts. Unknown jobs are ignored.
+    """
     if (job := _jobs.pop(job_id, None)) is not None:
         with _entered(job), job.after_attempt:
             job.after_job.close()
@@ -52,7 +54,7 @@ def _entered(job: ScriptJob) -> Iterator[None]:
 
 
 class _ScriptGauge(MemoryGauge):
-    """Measures how much the script has grown since the attempt began."""
+    """Measures how much the script's memory use has grown since the attempt started."""
 
     def __init__(self) -> None:
         measure = choose_memory_probe()
@@ -64,5 +66,5 @@ class _ScriptGauge(MemoryGauge):
 
 
 def create_gauge() -> MemoryGauge:
-    """Return the gauge for one attempt. It leaves out the memory that the script has already."""
+    """Return a memory gauge for an inline attempt, which ignores the script's existing memory."""
     return _ScriptGauge()

@@ -1,4 +1,4 @@
-"""Starts the user's functions that have a beginning and an end in each task."""
+"""Initializes map and reduce functions that have per-task setup and teardown."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.maps import Fields
 
 
 def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
-    """Prepare the functions that have a start and an end in each task."""
+    """Pass the task's working folder to the map and reduce functions that have per-task setup."""
     for function in (functions.map, functions.reduce):
         while isinstance(function, SortingReduce | FormattingReduce):
             function = function.reduce
@@ -24,7 +24,7 @@ def prepare_functions(functions: LoadedFunctions, folder: Path) -> None:
 
 
 def begin_task(function: Any) -> TaskFunction:
-    """Start a map or reduce function for one task."""
+    """Run the per-task setup of a map or reduce function, and return its callables for the task."""
     if isinstance(function, PerTask):
         return function.begin()
     if isinstance(function, CountingMap):

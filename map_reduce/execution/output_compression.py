@@ -1,7 +1,7 @@
 """Compresses the finished output of an attempt, before its node stores it.
 
-All writers and the cache work with plain bytes, and the outcome keeps their sizes. So no decision
-depends on how well data compresses.
+All writers and the cache work with uncompressed bytes, and the outcome reports the uncompressed
+sizes. So no decision depends on how well the data compresses.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from map_reduce.util.compression import compress_file, may_shrink
 def compress_output(
     output: OutputT, path: Path | None, small: bytearray | None, tracker: ProgressTracker
 ) -> OutputT:
-    """Compress an output in place: in its file or, without one, in ``small``. Raises OSError."""
+    """Compress an output in place, in its file or else in the buffer ``small``. Raises OSError."""
     if isinstance(output, ReduceOutput):
         return replace(output, part=_compress_part(output.part, path, tracker))
     if output.kept is None:
@@ -80,8 +80,10 @@ def _write_beside(path: Path, chunks: Iterable[bytes], tracker: ProgressTracker)
         with open_for_writing(beside) as file:
             for chunk in chunks:
                 file.write(chunk)
-                tracker.is_alive = True  # no records move meanwhile, but the task does not hang
-    except BaseException:  # the worker's folder outlasts the attempt
+                # No records are processed during compression, so signal that the task is not stuck.
+                tracker.is_alive = True
+    except BaseException:
+        # The worker's folder outlives the attempt, so remove the incomplete file.
         discard_file(beside)
         raise
     return beside

@@ -1,4 +1,4 @@
-"""Defines an item that travels with its place, from which its random numbers are made."""
+"""Defines the wrapper that attaches a seed path to an item, to seed the item's random numbers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from map_reduce.execution.error_text import format_value
 
 
 class Placed(NamedTuple):
-    """An item, and a text that no other item of its step has. People see only the item."""
+    """An item with its seed path (``place``), unique within a step. Messages show only the item."""
 
     place: str
     item: Any
@@ -18,5 +18,5 @@ class Placed(NamedTuple):
 
 
 def without_place(value: Any) -> Any:
-    """Return the item of a :class:`Placed`, and any other value as it is."""
+    """Unwrap a :class:`Placed` item. Any other value is returned unchanged."""
     return value.item if type(value) is Placed else value

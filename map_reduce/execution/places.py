@@ -1,4 +1,5 @@
-"""Names the places of records and keys, in the same way on any cluster and in any folder."""
+"""Builds the seed paths of records and keys, which are the same on any cluster and in any
+folder."""
 
 from __future__ import annotations
 
@@ -17,28 +18,30 @@ from map_reduce.messages.identifiers import blake2b
 
 
 class InputPlaces(msgspec.Struct, frozen=True):
-    """How the records of one input get their places.
+    """Builds the seed paths (formerly "places") for the records of one input.
 
     Attributes:
-        folder: the beginning that the paths of all its files share, which is left out.
-        by_key: whether its records are known by their keys, because their order can change.
+        folder: the common prefix of the input's file paths, which seed paths omit.
+        by_key: whether records are identified by their keys, because their order can change.
     """
 
     folder: str = ""
     by_key: bool = False
 
     def of_record(self, path: str, number: int | None) -> str:
-        """Return a record's place. Its form decides which items a seed of ``sample`` chooses."""
+        """Return a record's seed path. Changing its format changes what a seeded ``sample``
+        picks."""
         return f"{number} 0 {path.removeprefix(self.folder)}"
 
 
 def digest_text(text: str, size_bytes: int = 16) -> bytes:
-    """Return the digest of a place, or of any other text."""
+    """Return the BLAKE2b digest of a string, such as a seed path."""
     return blake2b(text.encode(errors="surrogatepass"), digest_size=size_bytes).digest()
 
 
 def place_of_key(key: Any) -> str:
-    """Return a text that is equal for equal keys. Unlike a hash, it is so on every cluster."""
+    """Return a key's seed path. Equal keys have the same path and, unlike a hash, on any
+    cluster."""
     return digest_text(_spell(key)).hex()
 
 
@@ -49,7 +52,8 @@ def _spell(key: Any) -> str:
         return repr(key and bytes(key))
     if isinstance(key, Real | Decimal):
         number: Any = key
-        with suppress(ValueError, OverflowError):  # NaN and the infinities have no ratio
+        # NaN and the infinities have no integer ratio.
+        with suppress(ValueError, OverflowError):
             ratio = (
                 number.as_integer_ratio() if hasattr(key, "as_integer_ratio") else (int(number), 1)
             )
@@ -60,7 +64,8 @@ def _spell(key: Any) -> str:
     if isinstance(key, Set | Mapping):
         parts = key.items() if isinstance(key, Mapping) else key
         return f"{{{','.join(sorted(map(_spell, parts)))}}}"
-    if hasattr(key, "__qualname__"):  # a class or a function
+    # Classes and functions are identified by their names.
+    if hasattr(key, "__qualname__"):
         return str(key.__qualname__)
     return f"{type(key).__qualname__}{_spell(_list_contents(key))}"
 

@@ -1,11 +1,11 @@
-"""Measures how the time of an attempt is divided: reading, user code, writing, and grouping.
+"""Measures how much time an attempt spends on reading, user code, writing and grouping.
 
-Grouping is all other work of the library, so it includes shuffling. The watcher thread samples the
-main thread. It sees that thread only where it gives up the interpreter lock, so the time of
-compiled code tends to count for the Python code that runs next.
+"Grouping" covers all other work of the library, including the shuffle. The watcher thread samples
+the main thread's stack. It can do so only when the main thread releases the GIL, so time spent in C
+code tends to be attributed to the Python code that runs next.
 
-For a profile, the watcher thread samples a hundred times a second. It adds the time since its last
-sample to the functions that run then, callers before callees.
+If profiling is enabled, the watcher thread samples a hundred times per second. It attributes the
+time since the previous sample to the current call stack, which lists callers before callees.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _SITE_PACKAGES = tuple(
 
 
 class Activity(enum.Enum):
-    """What a worker spends time on."""
+    """A category of work on which a worker spends time."""
 
     READING = enum.auto()
     USER_CODE = enum.auto()
@@ -62,11 +62,12 @@ class Activity(enum.Enum):
 
 
 def find_activity(files: Sequence[str]) -> Activity:
-    """Return the activity of a thread from the files of its frames, the innermost first."""
+    """Determine a thread's activity from the file names of its stack frames, innermost first."""
     if _count_user_frames(files):
         return Activity.USER_CODE
     caller = next((file for file in files if file.startswith(_WORKER_FILES)), "")
-    if caller.startswith(_AWAITING_CALLS_FILES):  # the user's function runs in other threads
+    # The map loop is waiting for the user's function, which runs in other threads.
+    if caller.startswith(_AWAITING_CALLS_FILES):
         return Activity.USER_CODE
     if caller.startswith(_READER_FILES):
         return Activity.READING
@@ -77,7 +78,8 @@ def find_activity(files: Sequence[str]) -> Activity:
 def _count_user_frames(files: Sequence[str]) -> int:
     """Return how many of the innermost frames belong to a call of one of the user's functions."""
     count = next((at for at, file in enumerate(files) if file.startswith(_WORKER_FILES)), None)
-    if count is None:  # only user code is that deep
+    # If no frame belongs to the worker, the whole stack is user code.
+    if count is None:
         return len(files)
     if not count or files[count].startswith(_READER_FILES):
         return 0
@@ -89,8 +91,10 @@ def _count_user_frames(files: Sequence[str]) -> int:
 
 
 def running_user_frames(frame: FrameType | None) -> list[FrameType]:
-    """The frames from a thread's innermost one to the user's function that this library calls.
-    Empty if the thread is not in user code."""
+    """Return a thread's stack frames, from the innermost one up to the user's function.
+
+    The list is empty if the thread is not running user code.
+    """
     frames = _list_frames(frame)
     count = _count_user_frames([each.f_code.co_filename for each in frames])
     return frames[:count] if count < len(frames) else []
@@ -105,34 +109,36 @@ def _list_frames(frame: FrameType | None) -> list[FrameType]:
 
 
 class TimeSampler:
-    """The time of one attempt, by activity. The watcher thread calls :meth:`sample`, and the main
-    thread all other methods.
+    """Accumulates the time that one attempt spends on each activity.
+
+    The watcher thread calls :meth:`sample`, and the main thread calls all other methods.
 
     Args:
-        profile: adds up the time of each function, if given.
+        profile: if given, accumulates the time spent in each function.
 
     Attributes:
-        seconds: the time of each activity.
+        seconds: the total time for each activity.
     """
 
     def __init__(self, profile: Profile | None = None) -> None:
         self.profile = profile
         self.seconds = dict.fromkeys(Activity, 0.0)
-        self._sampled_s: float | None = None  # None before and after the attempt
+        # The time of the last sample, or None while no attempt is being measured.
+        self._sampled_s: float | None = None
 
     def begin(self, now_s: float) -> None:
-        """Start measuring. The time before, in which the functions were loaded, does not count.
+        """Start measuring. The earlier time, which includes loading the functions, is not counted.
 
         Args:
-            now_s: the current time of any clock that never runs backwards.
+            now_s: the current time of a monotonic clock.
         """
         self._sampled_s = now_s
 
     def sample(self, frame: FrameType | None, now_s: float, steps: StepMeter | None = None) -> None:
-        """Add the time since the last sample, also to one of the ``steps``.
+        """Attribute the time since the last sample to the current activity and pipeline step.
 
         Args:
-            frame: the watched thread's innermost one.
+            frame: the innermost frame of the sampled thread.
         """
         if self._sampled_s is None or now_s <= self._sampled_s:
             return
@@ -147,23 +153,23 @@ class TimeSampler:
             steps.sample(frames, activity is Activity.READING, elapsed_s)
 
     def end(self) -> None:
-        """Stop measuring. The time since the last sample does not count."""
+        """Stop measuring. The time since the last sample is not counted."""
         self._sampled_s = None
 
 
 class Profile:
-    """The profile of one attempt."""
+    """The time that one attempt has spent in each call stack of user code."""
 
     def __init__(self) -> None:
         self._seconds: dict[str, float] = {}
 
     def add(self, frames: list[FrameType], elapsed_s: float) -> None:
-        """Add time to these frames, the innermost first."""
+        """Add ``elapsed_s`` to the call stack that consists of ``frames``, innermost first."""
         stack = ";".join(_describe_frame(frame) for frame in reversed(frames[:DEPTH_MAX]))
         self._seconds[stack] = self._seconds.get(stack, 0.0) + elapsed_s
 
     def top_stacks(self) -> tuple[tuple[str, float], ...]:
-        """The stacks with the most time."""
+        """Return the call stacks that took the most time, each with its time in seconds."""
         stacks = sorted([*self._seconds.items()], key=lambda item: -item[1])
         return tuple(stacks[:STACKS_MAX])
 

@@ -1,9 +1,8 @@
-"""Tracks how far an attempt is, for other threads of its process.
+"""Tracks an attempt's progress, so that other threads of the process can read it.
 
-User functions are called by C code (``map(function, keys, values)``) that takes the records from
-a list iterator. Python's iterators know how many items are left (``__length_hint__``). So any
-thread can find out at any time which record is being processed, and the loop itself does not
-count.
+User functions are called by C code (``map(function, keys, values)``), which takes the records from
+a list iterator. Such an iterator knows how many items remain (``__length_hint__``). So any thread
+can determine the current record at any time, and the loop itself does not have to count.
 """
 
 from __future__ import annotations
@@ -29,28 +28,29 @@ if TYPE_CHECKING:
     from map_reduce.execution.pipeline.step_meter import StepMeter
 
 SPLIT_GAIN_MIN = 2
-"""The remaining keys must take at least this multiple of the time that the attempt has run."""
+"""Minimum ratio of remaining time to elapsed time for restarting a reduce as several tasks."""
 
 
 RecordPlace = tuple[str, str, int]
-"""Where a record comes from: its file or "", the unit there, such as "line", and its number."""
+"""A record's location: its file path or "", a unit such as "line", and its number in that unit."""
 
 CALL_NUMBER: ContextVar[int | None] = ContextVar("the number of a call", default=None)
-"""Set in the context of each call that can run beside others."""
+"""Number of the current call's record. Set in the context of each call that can run concurrently.
+"""
 
 
 class BatchProgress(NamedTuple):
-    """The position in the batch of records or keys that is being processed."""
+    """An attempt's position in the batch of records or keys that it is processing."""
 
     before: int
-    """How many records were done before this batch."""
+    """Number of records that were processed before this batch."""
 
     length: int
     rest: object
-    """The records that have not been taken yet, such as a list iterator, which knows its length."""
+    """The batch's remaining records, as an iterator or another object with a length hint."""
 
     name: Callable[[int], str]
-    """Describes a record by its position, counted from 0."""
+    """Returns a description of the record at a given zero-based position."""
 
     bytes_before: int
     """Input bytes read before this batch."""
@@ -59,57 +59,68 @@ class BatchProgress(NamedTuple):
     """Input bytes read so far, including this batch."""
 
     since_s: float | None = None
-    """Since when its keys are reduced; None if it is mapped."""
+    """Time at which reducing the batch's keys started, or None for a batch that is being mapped."""
 
     def position(self) -> int:
-        """The position of the last record taken, counted from 0; -1 if there is none."""
+        """Return the zero-based position of the last record taken, or -1 if none was taken yet."""
         return self.length - length_hint(self.rest) - 1
 
 
 _NO_BATCH = BatchProgress(0, 0, iter([]), lambda position: "", 0, 0)
 
 TraceRecord = Callable[[str, int, str, str], None]
-"""``note(phase, position, where, record)``: a record begins; phase "": the last one has ended."""
+"""Callback ``(phase, position, where, record)`` that saves the current record for crash reports.
+
+An empty phase means that the previous record has finished.
+"""
 
 BATCH_PHASE = "batch"
-"""The phase of a note that says that a batch runs. Its position is the number, in the split, of the
-first record that can have items in it."""
+"""The phase that :data:`TraceRecord` receives while a batched step runs.
+
+The position is then the number, within the split, of the first record that can have contributed
+items to the batch.
+"""
 
 
 def return_none() -> None:
-    """Return None: the origin if no record is being mapped, and a callback that does nothing."""
+    """Do nothing. Serves as the default callback, and as the origin if no record is being
+    mapped."""
 
 
 class ProgressTracker:
-    """An attempt's state, which a watcher thread can read at any time.
+    """The state of a running attempt, which the watcher thread can read at any time.
 
     Attributes:
-        note: if records are traced, called before each record is mapped and each key reduced.
-        window: the records to map; the watcher can give some back.
-        origin: the origin of the record that is being mapped, or None.
-        locate: returns the place of that record, in a map task.
+        note: if records are traced, called before each record is mapped and each key is reduced.
+        window: the records to map. The watcher can release some of them to other workers.
+        origin: returns the origin of the record that is being mapped, or None.
+        locate: returns the location of the record that is being mapped.
         on_restart: called before the attempt repeats calls of the user's functions.
-        on_piece: called with the first record of each piece that follows one that was handed over.
-        on_entry: takes the name and the file of a finished entry for the cache.
-        open_journal: the file from which the node takes the last outcomes of calls, if it ends the
-            process.
-        allowance: the latest one that the master has sent after the attempt's order.
-        call_status: returns the status of the attempt's calls; None until they have begun.
-        ask_for_answers: sends the node a lookup of stored answers.
-        inbox: gets the items of a lane with their files; in the script, also its calls.
-        reply_parts: gets the parts of the reply to a lookup.
-        is_stopped: whether the process only cleans up before its end, so no call may begin.
-        has_idle_slots: whether other slots could take over some of its work.
-        is_preempted: whether another job needs the slot, so that records are to be given back.
-        has_told_origin: whether the job's functions have asked where a record comes from.
-        partitions: those that a reduce task has; the watcher can give some back.
-        is_alive: whether the job's functions have given a sign of life since the last report.
-        failures: the records and keys that it has skipped.
-        steps: measures the steps, if the task is one of a pipeline.
-        early_results: those that the watcher can send, if the records are an executor's calls.
+        on_piece: called after a partial output was passed to the node, with the next record's
+            number.
+        on_entry: receives the name and the file of each finished cache entry.
+        open_journal: the file from which the node recovers the latest outcomes of calls if it kills
+            the process.
+        allowance: the latest quota that the master has sent since the attempt's order, and the time
+            at which it was received.
+        call_status: returns the status of the attempt's calls, or None until they have started.
+        ask_for_answers: sends the node a request for cached call results.
+        inbox: receives a call stream's items with their files, and in inline mode also its calls.
+        reply_parts: receives the chunks of the node's reply to a request for cached call results.
+        is_stopped: whether the process is cleaning up before it exits, so that no call may start.
+        has_idle_slots: whether other slots could take over part of the attempt's work.
+        is_preempted: whether another job needs the slot, so that records should be released.
+        has_told_origin: whether the job's functions have queried the origin of a record.
+        partitions: the partitions of a reduce task. The watcher can release some of them.
+        is_alive: whether the job's functions have shown any activity since the last report.
+        failures: the records and keys that the attempt has skipped.
+        steps: measures the steps, if the task belongs to a pipeline.
+        early_results: results that the watcher can send early, if the records are an executor's
+            calls.
     """
 
-    window = RecordWindow()  # for attempts that map nothing
+    # The default window serves attempts that map no records.
+    window = RecordWindow()
 
     def __init__(self, note: TraceRecord | None = None) -> None:
         self.note = note
@@ -119,7 +130,7 @@ class ProgressTracker:
         self.on_piece: Callable[[int], None] = lambda first: None
         self.on_entry: Callable[[str, Path], None] = lambda name, path: delete_file(path)
         self.open_journal: Path | None = None
-        self.allowance: tuple[Allowance, float] | None = None  # with the time of its arrival
+        self.allowance: tuple[Allowance, float] | None = None
         self.call_status: Callable[[], CallStatus | None] = return_none
         self.ask_for_answers: Callable[[bytes], None] = lambda request: None
         self.inbox: SimpleQueue[Any] = SimpleQueue()
@@ -131,55 +142,63 @@ class ProgressTracker:
         self.partitions = PartitionWindow([], 0)
         self.is_alive = False
         self.failures = Failures()
-        self._earlier_failures = Failures()  # those of the pieces that have ended
+        # The failures in the partial outputs that are already complete.
+        self._earlier_failures = Failures()
         self.steps: StepMeter | None = None
         self.early_results: EarlyResults | None = None
-        self._earlier = 0, 0  # the records and bytes of the attempt's earlier pieces
+        # The numbers of records and input bytes in the earlier partial outputs.
+        self._earlier = 0, 0
         self._batch = _NO_BATCH
         self._start_s = time.monotonic()
         self._has_proposed_split = False
 
     def enter(self, batch: BatchProgress) -> None:
-        """Start a new batch."""
+        """Make ``batch`` the current batch."""
         self._batch = batch
 
     def note_skipped(self, count: int, bad: BadRecord) -> None:
-        """Note that the current piece has skipped so many records and keys, this one last."""
+        """Record that the current partial output has skipped ``count`` records, ``bad`` being
+        last."""
         self.failures = self._earlier_failures + Failures(count, self.failures.first or bad.line)
 
     def begin_piece(self, records: int, bytes_in: int) -> None:
-        """Count the following batches in addition to ``records`` and ``bytes_in``."""
+        """Start a new partial output, whose progress is added to ``records`` and ``bytes_in``."""
         self._earlier_failures = self.failures
         self._batch = _NO_BATCH
         self._earlier = (records, bytes_in)
 
     def allow(self, allowance: Allowance) -> None:
-        """Take a new or renewed allowance, unless a later one has come already."""
+        """Accept a new or renewed quota, unless a newer version has already been received."""
         if self.allowance is None or allowance.version >= self.allowance[0].version:
             self.allowance = allowance, time.monotonic()
 
     def tell_origin(self) -> Origin | None:
-        """Return :attr:`origin` to the job's functions."""
+        """Return the current record's origin, and record that user code has queried it."""
         self.has_told_origin = True
         return self.origin()
 
     def find_item_number(self) -> int | None:
-        """Return the number of the caller's item in its split or its loop, if that is known.
-        Unlike an origin, it differs between the items that a ``flat_map`` has made of one."""
+        """Return the number of the calling function's item in its split or loop, or None if
+        unknown.
+
+        Unlike an origin, the number differs between the items that ``flat_map`` produces from one
+        record.
+        """
         number = CALL_NUMBER.get()
         if number is None and self.origin is not return_none and self.window.is_mapping:
             return self.window.record_number()
         return number
 
     def tell_place(self) -> RecordPlace:
-        """Return :attr:`locate` to the job's functions."""
+        """Return the current record's location, and record that user code has queried it."""
         self.has_told_origin = True
         return self.locate()
 
     def share(self, now_s: float) -> Rest | None:
-        """Report once that keys are so slow that the reduce should start over with several tasks.
+        """Propose, at most once, to restart a slow reduce task as several tasks.
 
-        It must take far longer than the time that this would lose.
+        The remaining keys must take much longer than the work that a restart would discard. Returns
+        the proposal, or None.
         """
         batch = self._batch
         if batch.since_s is None or self._has_proposed_split or self.partitions.is_divisible:
@@ -196,13 +215,14 @@ class ProgressTracker:
 
     @property
     def records(self) -> int:
-        """How many records, or keys of a reduce, have been started."""
+        """Number of records, or keys in a reduce task, whose processing has started."""
         batch = self._batch
         return self._earlier[0] + batch.before + batch.position() + 1
 
     @property
     def bytes_in(self) -> int:
-        """About how many input bytes were started. Records of a batch count as equally long."""
+        """Estimated number of input bytes consumed, assuming equally large records within a
+        batch."""
         batch = self._batch
         earlier = self._earlier[1]
         if not batch.length:
@@ -212,7 +232,8 @@ class ProgressTracker:
 
     @property
     def current(self) -> str:
-        """The current place, for users: "line 17 of /data/a.txt", "item 3", "key 'x'", or ""."""
+        """A description of the current record or key, such as "line 17 of a.txt" or "item 3", or
+        ""."""
         batch = self._batch
         position = batch.position()
         return batch.name(position) if position >= 0 else ""

@@ -1,7 +1,8 @@
-"""Warns if functions draw random numbers that are not what the script has meant.
+"""Warns if functions draw random numbers that are duplicated or not reproducible.
 
-A :class:`DrawWatch` compares the states of generators at the end of each attempt with those at its
-own beginning. So it costs nothing for each item, and a generator that is not used causes nothing.
+At the end of each attempt, a :class:`DrawWatch` compares the states of some generators with their
+states when the watch was created. So there is no per-item cost, and an unused generator causes no
+warning.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ _ADVICE = (
 
 
 class DrawWatch:
-    """Warns with ``text`` if one of some generators is used.
+    """Issues the warning ``text`` if numbers were drawn from any of the watched generators.
 
     Args:
-        allows_seeding: whether the numbers are meant if a function seeds a generator itself. That
-            can be told only of one that had no chosen seed.
+        allows_seeding: whether to stay silent if a function seeds the generator itself. This can be
+            detected only for a generator that had no explicit seed before.
     """
 
     def __init__(self, watched: Iterable[Any], text: str, *, allows_seeding: bool = False) -> None:
@@ -36,7 +37,7 @@ class DrawWatch:
         self.add(watched)
 
     def add(self, watched: Iterable[Any]) -> None:
-        """Watch more generators, from their present states."""
+        """Watch additional generators, starting from their current states."""
         for generator in watched:
             can_be_seeded = self._allows_seeding and not generators.is_seeded(generator)
             self._states.append((generator, generators.get_state(generator), can_be_seeded))
@@ -57,11 +58,12 @@ def _watch(watched: Iterable[Any], problem: str) -> None:
 
 
 def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:
-    """Watch the generators of a job without a seed, for the life of this process.
+    """Watch the generators of a job without a seed, for the lifetime of this process.
 
     Args:
-        notes: "copied" if a generator was copied, "variable" if one in a global variable has lost
-            its seed, and the names of the modules whose global generator has.
+        notes: contains "copied" if a generator was copied, "variable" if a generator in a global
+            variable has lost its seed, and the name of each module whose global generator has lost
+            its seed.
     """
     if "copied" in notes:
         found = generators.find_generators(functions)
@@ -80,8 +82,10 @@ def watch_unseeded_job(functions: Any, notes: Collection[str]) -> None:
 
 
 def _watch_global(module: Any) -> None:
-    """Watch a global generator. If a function seeds it itself, the numbers are meant."""
-    if hasattr(module, "set_bit_generator"):  # this library's own ``seed()`` would look chosen
+    """Watch a module's global generator. There is no warning if a function seeds it itself."""
+    # Replace NumPy's bit generator, because the library's own call of seed() would look like an
+    # explicit seed from the user.
+    if hasattr(module, "set_bit_generator"):
         module.set_bit_generator(module.MT19937())
     name = module.__name__
     _watch(

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from map_reduce.pickling import PROCESS, process_settings
 
 IMPORT_S_MAX = 300.0
-"""The additional time that a worker gets for the imports, before its attempt times out."""
+"""Extra time that a worker gets for the script's imports before its attempt times out."""
 
 _pending: list[str] = []
 
@@ -39,7 +39,11 @@ def add_pending(compressed_names: bytes) -> None:
 
 @contextlib.contextmanager
 def loading_functions() -> Iterator[None]:
-    """Run steps 1 and 3 around the block, and step 5 unless an initializer can follow."""
+    """Import the pending modules before and after the ``with`` block, which loads the functions.
+
+    This runs steps 1 and 3 of the module docstring, and also step 5 unless an initializer can
+    follow.
+    """
     if not _pending:
         yield
         return
@@ -50,7 +54,7 @@ def loading_functions() -> Iterator[None]:
 
 
 def import_deferred() -> None:
-    """Run step 5, after the initializer."""
+    """Import all remaining modules, after the initializer of a pool or an executor has run."""
     if _pending:
         with _extended_deadline():
             _import_pending(new_packages=True)
@@ -66,7 +70,7 @@ def _extended_deadline() -> Iterator[None]:
 
 
 def _import_pending(*, new_packages: bool) -> None:
-    """Import the pending modules of the packages that are loaded, or of all packages."""
+    """Import the pending submodules of loaded packages, or with ``new_packages`` all modules."""
     names = [name for name in _pending if new_packages or name.partition(".")[0] in sys.modules]
     if not names:
         return
@@ -79,14 +83,14 @@ def _import_pending(*, new_packages: bool) -> None:
             parent = name.rpartition(".")[0]
             if not parent or parent in sys.modules:
                 _try_import(name)
-    # Filters for a package's own warnings were skipped while that package was missing. Filters
-    # that an initializer has set must stay.
+    # Reapply the warning filters, because those for a package's own warning classes were skipped
+    # until that package was imported. Do not overwrite the filters that an initializer has set.
     if PROCESS.warning_filters and not PROCESS.holds_values:
         process_settings.set_warnings(PROCESS.warning_filters)
 
 
 def _try_import(name: str) -> None:
-    """Import a module if possible. A function that needs it gets the error from its own import."""
+    """Import a module, ignoring errors. A function that needs it will fail in its own import."""
     try:
         importlib.import_module(name)
     except (Exception, SystemExit):  # noqa: BLE001  an import can raise anything

@@ -1,14 +1,14 @@
-"""Seeds the random generators before each call of a function, in a job that has a seed.
+"""Seeds the random generators before each call of a user's function, if the job has a seed.
 
-The numbers of a call depend on three things, and on nothing that the scheduler decides::
+A call's random numbers depend on three values, none of which the scheduler influences::
 
-    the job's seed ──┐
-    the step ────────┼─▶ digest ─▶ a seed for ``random``, one for ``numpy.random``, and one for
-    the item's place ┘             each generator that the function carries
+    the job's seed ───────┐
+    the step ─────────────┼─▶ digest ─▶ seeds for ``random``, for ``numpy.random``, and for
+    the item's seed path ─┘             each generator that the function references
 
 The client wraps the functions (``client/inputs/seeding.py``,
-``client/pipeline/planning/seed_paths.py``). So the loops that call them know nothing of seeds, and
-jobs without one pay nothing.
+``client/pipeline/planning/seed_paths.py``). So the loops that call them are unaware of seeds, and
+jobs without a seed have no overhead.
 """
 
 from __future__ import annotations
@@ -35,22 +35,26 @@ from map_reduce.util.running_task import running_task
 NamedGenerators = dict[str, Any]
 
 CHECKED_CALLS = 100
-"""An unseeded function is checked on this many initial calls, and then at this interval."""
+"""An unseeded function is checked for random draws on its first N calls, then on every Nth call."""
 
 
 class _JobGenerators:
-    """The generators of a job in this process, and the call for which they were seeded last."""
+    """A job's random generators in this process, and the call for which they were last seeded."""
 
     def __init__(self) -> None:
         self.seed: int | None = None
         self.call = ""
-        self.common: NamedGenerators = {}  # the global ones, and those in values of ``per_worker``
-        self.carried: NamedGenerators = {}  # by the function of that call
-        self.concurrent_watch: DrawWatch | None = None  # set while calls run side by side
+        # The global generators, and the generators inside `per_worker` values.
+        self.common: NamedGenerators = {}
+        # The generators that the function of the current call references.
+        self.carried: NamedGenerators = {}
+        # This watch is set only while calls run concurrently.
+        self.concurrent_watch: DrawWatch | None = None
         self._of_functions: dict[int, tuple[Any, NamedGenerators]] = {}
         self._called_once: set[int] = set()
         self._script_job = SCRIPT_JOB.get()
-        self._borrowed: dict[Any, bytes] = {}  # the script's generators, with their own states
+        # In inline mode, the original states of the script's generators, to be restored later.
+        self._borrowed: dict[Any, bytes] = {}
 
     def find_carried(self, function: Any) -> NamedGenerators:
         if id(function) not in self._of_functions:
@@ -62,7 +66,8 @@ class _JobGenerators:
         return self._of_functions[id(function)][1]
 
     def _watch_kept(self, function: Any) -> None:
-        """Watch what a function has made in its first call, and kept. It had no seed then."""
+        """Watch the generators that a function created and stored in its first call, without a
+        seed."""
         known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
         kept = {*_find_named("", function).values()}.difference(known)
         text = (
@@ -78,13 +83,15 @@ class _JobGenerators:
         self.call = call
         self.carried = carried
         self.set_seeds(carried | self.common)
-        if is_first:  # a function can import NumPy in the middle of a call
+        if is_first:
             if self._script_job is not None:
                 self._script_job.after_attempt.callback(self._give_back)
+            # Register an import hook, because a function can import NumPy in the middle of a call.
             when_imported(dict.fromkeys(("random", "numpy.random"), self._add_global))
 
     def _give_back(self) -> None:
-        """Let the script go on with the numbers that it would have drawn without the attempt."""
+        """Restore the script's generators, so that the attempt does not affect its random
+        numbers."""
         self.seed = None
         while self._borrowed:
             generators.set_state(*self._borrowed.popitem())
@@ -121,28 +128,34 @@ class Seeder(msgspec.Struct, frozen=True):
     step: str
 
     def name_call(self, place: str) -> str:
-        """Return a text that decides the numbers for the item at this place."""
+        """Return the string that determines the random numbers for the item at seed path
+        ``place``."""
         return f"{self.seed} {self.step} {place}"
 
     def prepare(self, function: Any, place: str) -> None:
-        """Seed all generators, for a call of the function with the item at this place."""
+        """Seed all generators for calling ``function`` with the item at seed path ``place``."""
         own = _job_generators.get()
         own.begin_call(self.seed, self.name_call(place), own.find_carried(function))
 
 
 class HarmlessSeeder(Seeder, frozen=True):
-    """That of a function which can draw only through its item (``util/harmless.py``)."""
+    """The seeder for a function that can draw only through its item (see ``util/harmless.py``)."""
 
     def __repr__(self) -> str:
-        """Keys of the cache have this text, and the numbers are those of any seeder."""
+        """Imitate a plain seeder, because the repr is part of cache keys and the numbers are
+        equal."""
         return repr(Seeder(self.seed, self.step))
 
 
 @contextmanager
 def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
-    """Watch calls that run side by side, in a job with a seed. No two workers draw alike."""
+    """Warn if the concurrent calls in the ``with`` block draw random numbers in a seeded job.
+
+    The generators get a random seed, so that no two workers draw the same numbers.
+    """
     if "numpy" in sys.modules:
-        importlib.import_module("numpy.random")  # NumPy would wait for the first draw
+        # NumPy would import this submodule only on the first draw.
+        importlib.import_module("numpy.random")
     seeder.prepare(function, os.urandom(16).hex())
     own = _job_generators.get()
     own.concurrent_watch = watch = DrawWatch(
@@ -161,8 +174,12 @@ def watching_concurrent_calls(seeder: Seeder, function: Any) -> Iterator[None]:
 
 @contextmanager
 def seeded_set_up(name: str) -> Iterator[list[Any]]:
-    """Give the set-up of a worker numbers of its own, so that all workers make the same value, and
-    the present item loses none. Generators in what is added to the list are seeded from then on."""
+    """Seed the generators separately while a ``per_worker`` function runs.
+
+    All workers then compute the same value, and the current item's random numbers are unaffected.
+    The caller appends the value to the yielded list, so that its generators are seeded from then
+    on.
+    """
     values: list[Any] = []
     own = _job_generators.get()
     if own.seed is None:
@@ -194,7 +211,7 @@ def _own_numbers(other_call: str) -> Iterator[None]:
 
 
 class SeededMap(msgspec.Struct, frozen=True):
-    """The map function of a job with a seed."""
+    """Wraps a job's map function, and seeds the random generators before each call."""
 
     function: Callable[[Any, Any], Any]
     seeder: Seeder
@@ -205,25 +222,27 @@ class SeededMap(msgspec.Struct, frozen=True):
         return self.function(key, value)
 
     def find_place(self, key: Any) -> str:
-        """Return the place of the record that is being mapped."""
+        """Return the seed path of the record that is being mapped."""
         number = running_task().input
         places = self.inputs[number]
         return f"{number} {place_of_key(key) if places.by_key else places.of_record(*origin())}"
 
 
 class SeededReduce(msgspec.Struct, frozen=True):
-    """The reduce function of a job or a step with a seed."""
+    """Wraps the reduce function of a job or step, and seeds the generators before each call."""
 
     function: Callable[[Any, Any], Any]
     seeder: Seeder
 
     def __call__(self, key: Any, values: Any) -> Any:
         self.seeder.prepare(self.function, place_of_key(key))
-        return read_iterator(self.function(key, values))  # before the next key's seeds
+        # Consume a lazy result now, before the generators are reseeded for the next key.
+        return read_iterator(self.function(key, values))
 
 
 class WatchedFunction:
-    """A function that gets no seed in a job that has one, because no item stands behind a call."""
+    """Warns if a function draws random numbers although its calls have no item to seed them
+    from."""
 
     def __init__(self, function: Callable[..., Any], role: str) -> None:
         self.function = function

@@ -1,7 +1,7 @@
-"""Defines how the attempts of a pipeline get their functions.
+"""Selects the functions for each attempt of a pipeline.
 
-A pipeline is one job, but each input of each stage has functions of its own. So what its workers
-load is a :class:`StagedFunctions`, and each attempt asks that for those of its task. From then on
+A pipeline is one job, but each input of each stage has its own functions. So the workers load a
+:class:`StagedFunctions`, from which each attempt requests the functions for its task. After that,
 the attempt runs like any other.
 """
 
@@ -34,19 +34,19 @@ if TYPE_CHECKING:
 
 
 class StageTask(NamedTuple):
-    """A task of a stage, as far as its functions have to know it.
+    """The information about a task that a pipeline needs in order to build the task's functions.
 
     Attributes:
-        input: the input of the stage that it maps; None if it reduces.
-        is_keyed: whether its records have keys of their own, as those of a mapping do.
-        outputs, samples: the files with its side inputs, by the stage that has made them.
-        locate: returns the place of the record that is being mapped.
-        note_step: in an attempt that traces crashes, it gets the step and the item of each call.
-        note_life: starts the time limit of the current record or key again.
-        meter: measures its steps.
-        side_ends: the names of the ends of the stages that have made its side inputs. They change
-            if these stages run again.
-        has_idle_slots: returns whether other slots could take over some of its work.
+        input: the number of the stage input that the task maps, or None for a reduce task.
+        is_keyed: whether the records have their own keys, like the items of a mapping.
+        outputs, samples: the files with the task's side inputs, by the stage that produced them.
+        locate: returns the location of the record that is being mapped.
+        note_step: receives the step and the item of each call, if the attempt traces crashes.
+        note_life: restarts the timeout of the current record or key.
+        meter: measures the task's steps.
+        side_ends: the names of the blocks that describe the finished stages behind the side inputs.
+            The names change if these stages run again.
+        has_idle_slots: returns whether other slots could take over part of the task's work.
     """
 
     stage: int
@@ -64,7 +64,7 @@ class StageTask(NamedTuple):
 
 
 class StepTracer:
-    """Adds the running step to the note of the current record or key, which outlives a crash.
+    """Adds the running step to the crash trace of the current record or key.
 
     Attributes:
         reducing_step: the step whose function is called for each key.
@@ -89,13 +89,15 @@ class StepTracer:
         self._note(phase, position, where, record)
 
     def note_step(self, step: StepLabel, item: Any) -> None:
-        """Note that the function of this step runs next, for this item."""
-        if self._is_in_batch:  # the search of the batch names the step
+        """Record in the crash trace that ``step`` is about to be called with ``item``."""
+        # After a crash in a batch, the search for the bad record identifies the step.
+        if self._is_in_batch:
             return
         where = f"{self._where or 'the last batch of its task'}, in {step.text}"
         if self._phase == "map":
             text = format_value(without_place(item))
-            if text not in (self._record, f"[{self._record}]"):  # the note has the record already
+            # Do not repeat the item if it is the record, which the trace already contains.
+            if text not in (self._record, f"[{self._record}]"):
                 where += f", for the item {text}"
         self._note(self._phase, self._position, where, self._record)
 
@@ -104,25 +106,27 @@ class StagedFunctions:
     """The functions of all stages of a job."""
 
     def make_meter(self, task: StageTask) -> StepMeter | None:
-        """Return what measures the steps of an attempt; None if people see no steps."""
+        """Return a meter for an attempt's steps, or None if the job has no user-visible steps."""
         return None
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
-        """Return the functions of an attempt. Raises UserCodeFailure or MapReduceError."""
+        """Return the functions for an attempt at ``task``. Raises UserCodeFailure or
+        MapReduceError."""
         raise NotImplementedError
 
     def __call__(self, step: int, arguments: Any) -> Any:
-        """Call the user's function of a step, to replay a call that has failed."""
+        """Call the user's function of a step, in order to replay a failed call."""
         raise NotImplementedError
 
 
 def select_functions(
     functions: LoadedFunctions, order: StartAttempt, local: LocalInput, tracker: ProgressTracker
 ) -> LoadedFunctions:
-    """Return the functions for an attempt: those of its job, or those of its task in a pipeline."""
+    """Return the functions for an attempt: the job's own, or those built for a stage or loop."""
     work = order.work
     if isinstance(functions.map, LoopFunction):
-        from map_reduce.execution.loops.batch import select_for_batch  # late: jobs do not need it
+        # Imported lazily, because only loops need it.
+        from map_reduce.execution.loops.batch import select_for_batch
 
         return select_for_batch(functions.map, order, tracker)
     if not isinstance(functions.map, StagedFunctions) or isinstance(work, CheckWork):

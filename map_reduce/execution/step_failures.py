@@ -1,7 +1,7 @@
-"""Names the step of a pipeline in which an error has happened.
+"""Identifies the pipeline step in which an error occurred.
 
-Several steps run inside one map or reduce function. Each wraps what it raises in a
-:class:`StepFailure`, which the loops unwrap: users only see their own exception.
+Several steps run inside one map or reduce function. Each step wraps its exceptions in a
+:class:`StepFailure`, which the map and reduce loops unwrap, so users see only their own exception.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from map_reduce.util.column_names import find_name
 
 
 class StepLabel(NamedTuple):
-    """Identifies a function of a pipeline.
+    """Identifies a function in a pipeline.
 
     Attributes:
-        number: by which the function is found for a replay.
-        text: such as "step 2, filter(is_paid) at job.py:12".
-        follows_batch: whether it gets a batch, or what was made of one. Then the record that is
-            being mapped is only the last one of that batch.
+        number: the index by which the function is found in order to replay a call.
+        text: a description such as "step 2, filter(is_paid) at job.py:12".
+        follows_batch: whether the function receives a batch, or items derived from a batch. In that
+            case, the record that is being mapped is only the last record of the batch.
     """
 
     number: int
@@ -28,20 +28,22 @@ class StepLabel(NamedTuple):
 
 
 BorderRule = Literal["open", "checked", "closed"]
-"""What becomes of the other items of a bad item's record or key.
+"""What happens to the other items of a record or key when one of its items is bad.
 
-- open: they stay.
-- checked: they stay if they pass a check (``skipping/item_checks.py``).
+- open: they are kept.
+- checked: they are kept if they pass a check (``skipping/item_checks.py``).
 - closed: they are skipped too, with a warning.
 """
 
 
 class BorderLabel(StepLabel):
-    """The label of an operation whose results can be skipped alone: a broadcast join, a call with
-    ``per_item``, or the last one before a ``rebalance()`` that stores nothing.
+    """Labels a skip boundary, which is an operation whose results can be skipped individually.
+
+    The operation is a broadcast join, a call with ``per_item``, or the last operation before a
+    ``rebalance()`` that stores nothing.
 
     Attributes:
-        is_requested: whether the user has chosen the rule, with ``separate_items``.
+        is_requested: whether the user chose the rule explicitly, with ``separate_items``.
     """
 
     rule: BorderRule = "open"
@@ -55,16 +57,16 @@ class BorderLabel(StepLabel):
         return border
 
     def can_reuse(self, *, has_all_good_items: bool, has_separated_items: bool) -> bool:
-        """Whether a cached output with bad records can serve a run with this border."""
-        # The default rule follows the later steps and the limit, and a change of these must not
-        # repeat calls that are paid for.
+        """Return whether a cached output with bad records is valid under this boundary's rule."""
+        # The default rule depends on the later steps and on the limit. Changing those must not
+        # invalidate the results of paid calls.
         if not self.is_requested:
             return True
         return has_all_good_items if self.rule == "open" else not has_separated_items
 
 
 class StepFailure(Exception):
-    """The function of a step has raised ``error`` for ``item``."""
+    """Raised when the function of a pipeline step fails. Wraps the ``error`` and the ``item``."""
 
     def __init__(self, label: StepLabel, item: Any, error: BaseException) -> None:
         super().__init__(label, item, error)
@@ -74,7 +76,8 @@ class StepFailure(Exception):
 
     @property
     def hint(self) -> str:
-        """A line on how the function is called, if it seems to expect another item; else ""."""
+        """A hint for the error message if the function seems to expect another kind of item, or
+        ""."""
         error = self.error
         if type(self.item) is str and type(error) is TypeError and "string indices" in str(error):
             return (

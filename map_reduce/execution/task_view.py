@@ -1,4 +1,4 @@
-"""Answers what a function for whole tasks asks about its attempt."""
+"""Exposes information about the running attempt to functions that process whole tasks."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from map_reduce.messages.work import MapWork, ReduceWork, StartAttempt, WholeWor
 from map_reduce.util.running_task import RunningTask
 
 SPLITS_MAX = 1 << 24
-"""More than a job has, so that tasks for the rest of a split get numbers of their own."""
+"""Upper bound on a job's splits. Used to give unique numbers to tasks that start within a split."""
 
 
 class TaskView(RunningTask):
-    """The task of an attempt."""
+    """The :class:`RunningTask` that user code sees during an attempt."""
 
     def __init__(self, order: StartAttempt, local: LocalInput, tracker: ProgressTracker) -> None:
         work = order.work
@@ -40,7 +40,8 @@ class TaskView(RunningTask):
 
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
         part = self._parts.get(path)
-        if part is None:  # a sample, or a member of an archive
+        # Samples and archive members have no byte range.
+        if part is None:
             return line, 0
         if isinstance(part, FileText):
             start = part.text_start or part.start
@@ -56,12 +57,14 @@ class TaskView(RunningTask):
         return {part.path: part for part in _list_parts(self._split)}
 
     def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
-        """Measure the lines that the task has left to the one from which it took its records."""
+        """Return the size of the lines before ``line``, which belong to the task that released
+        it."""
         from map_reduce.execution.text_batches import read_text_chunks
 
         skipped = 0
         lines = line - part.first_line
-        plain = replace(part, format=replace(part.format, errors="strict"))  # nothing is decoded
+        # The lines are only measured and never decoded, so the error handler is irrelevant.
+        plain = replace(part, format=replace(part.format, errors="strict"))
         for chunk in read_text_chunks(plain, self._block):
             if chunk is None:
                 break
@@ -69,7 +72,8 @@ class TaskView(RunningTask):
                 return skipped + len(chunk.data) - len(chunk.data.split(b"\n", lines)[-1])
             skipped = skipped + len(chunk.data)
             lines = lines - chunk.lines
-        return skipped + lines  # each has at least its line end
+        # Count one byte, the line ending, for each line that could not be measured.
+        return skipped + lines
 
 
 def _list_parts(split: Split | None) -> Iterator[FileText | BlockText]:

@@ -1,4 +1,4 @@
-"""Reads a split of files, or a block of their text, as batches of records."""
+"""Reads a split of files, or a block of uploaded text, as batches of records."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from map_reduce.util.native import compiled, count_line_ends, lines_of
 from map_reduce.util.user_warnings import warn
 
 SCAN_FACTOR = 4
-"""Text is scanned for cells in pieces that are this many times larger: it becomes no objects."""
+"""Multiplier for the chunk size when text is scanned for cells, which creates no Python objects."""
 
 
 def read_text_batches(
@@ -45,7 +45,7 @@ def read_text_batches(
     is_bad: BadFileTest,
     wanted: WantedCells | None,
 ) -> Iterator[Batch]:
-    """Yield the records of files or of a block of text. ``read_batches`` explains the arguments."""
+    """Yield the records of files or of a text block. ``read_batches`` describes the arguments."""
     if isinstance(split, FileTexts):
         return _read_files(files_in_split(split), 0, keep_bad, is_bad, wanted)
     if isinstance(split, FileText):
@@ -54,24 +54,24 @@ def read_text_batches(
 
 
 class TextChunk(NamedTuple):
-    """Some complete lines of plain text, as they are in a file."""
+    """Consecutive complete lines of plain text, as undecoded bytes."""
 
     data: bytes
     bytes_in: int
-    """How many bytes of the split were read up to the end of this chunk."""
+    """Number of bytes of the split that were read up to the end of this chunk."""
 
     place: str
-    """The file's path, and where in it the numbers of lines begin if that is not its beginning."""
+    """The file's path, plus the byte offset from which lines are counted if that is not zero."""
 
     first_line: int
     lines: int
 
 
 def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | None]:
-    """Yield the text of :func:`read_batches` without dividing it into lines.
+    """Yield the text of a split in chunks, without splitting it into lines.
 
-    None means that the rest is not plain text. Raises as that function does, except for bytes
-    that are not UTF-8.
+    A None means that the remaining input is not plain text. Raises the same errors as
+    :func:`read_batches`, except that invalid UTF-8 is not detected.
     """
     if isinstance(split, BlockText):
         with open(require_block(block), "rb", buffering=0, opener=DELETABLE) as file:
@@ -102,8 +102,10 @@ def _chunk_text(
 
 
 class LinesOnDemand(Sequence[str]):
-    """The lines of ASCII text. The first pass over them is faster than over a list, which is made
-    only for other uses. Needs the compiled part.
+    """A lazy sequence of the lines in ASCII text. Requires the C extension.
+
+    The first iteration is faster than building a list. A list is built only for indexing or for a
+    second iteration.
 
     Raises:
         ValueError: the text is not ASCII.
@@ -139,7 +141,7 @@ def _on_demand(data: bytes) -> LinesOnDemand | None:
 def _read_records(
     lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells | None
 ) -> Iterator[tuple[Sequence[int], Sequence[Any], int]]:
-    """Yield batches of records, each with their numbers and the bytes read so far."""
+    """Yield ``(record numbers, records, bytes read so far)`` for each batch of a text stream."""
     if wanted is not None and (columns := read_columns(lines, pieces, number, wanted)):
         yield from columns
         return
@@ -164,7 +166,7 @@ def _read_files(
     is_bad: BadFileTest,
     wanted: WantedCells | None,
 ) -> Iterator[Batch]:
-    """Read several texts in turn. Record numbers start again in each, but positions continue."""
+    """Read several files in turn. Record numbers restart in each file, but positions continue."""
     bytes_before = 0
     for split in splits:
         texts = _open_texts(split, wanted)
@@ -191,9 +193,11 @@ def _read_files(
                 if not keep_bad or _breaks_next_split(split):
                     raise
                 if not is_bad(path, error):
-                    break  # the attempt will fail, and another one will try the file
+                    # This attempt will fail, and another attempt will retry the file.
+                    break
                 if split.text_start and not has_started:
-                    break  # it is in an earlier part, which reports it
+                    # The error lies in an earlier split of the file, which reports it.
+                    break
                 if has_started:
                     warn(
                         f"the rest of {path!r} is skipped, and counts as one bad record however "
@@ -208,7 +212,8 @@ def _read_files(
                 position += 1
                 if path == split.path:
                     break
-            if path != split.path:  # it was a file in an archive, which can have more
+            # The text was a member of an archive, which can have more members.
+            if path != split.path:
                 path = split.path
                 next_line = 0
         bytes_before = end
@@ -237,7 +242,8 @@ def _new_batch(
 
 
 def _breaks_next_split(split: FileText) -> bool:
-    """Whether the next part's first row cannot be found if this part cannot be read."""
+    """Return whether a read error in this split hides where the next split's first CSV row
+    starts."""
     return split.format.rows.kind == "csv" and split.end < split.file_size
 
 

@@ -1,15 +1,18 @@
-"""Lets a map task give its remaining records to other workers.
+"""Lets a map task release its remaining records to other workers.
 
-The mapping thread takes records from an iterator in C. If slots are idle or the records are slow
-(``scheduling/jobs/scheduler.py``), or another job needs the slot (``workers/pool/fair_queue.py``),
-the watching thread can *give back* those that have not begun: it takes all that are left from the
-same iterator, in one call into C code that nothing can interrupt. So each record is taken by
-exactly one of the two threads, and the records given back are the last ones. The mapping thread
-then sees the end of its range, and of its input. A lock guards all other shared data; it is taken
-once for each range of records.
+The mapping thread takes records from an iterator in C. The watcher thread can *release* the records
+that have not started, if slots are idle, the records are slow (``scheduling/jobs/scheduler.py``),
+or another job needs the slot (``workers/pool/fair_queue.py``). To do so, it drains the same
+iterator with a single C call, which cannot be interrupted. This guarantees two invariants:
 
-If the records fill batches for a step, the window ends with a full batch instead. The mapping
-thread then gets the records up to there once more, as its next range.
+- Each record is taken by exactly one of the two threads.
+- The released records are always the last ones.
+
+The mapping thread then sees the end of its range and of its input. A lock guards all other shared
+state, and is acquired per range of records, not per record.
+
+If a step collects the records into batches, the window ends with a full batch instead. The mapping
+thread then receives the drained records that complete the batch as its next range.
 """
 
 from __future__ import annotations
@@ -27,47 +30,60 @@ from map_reduce.execution.shuffle.memory import BatchSizer
 from map_reduce.messages.work import SHARED_S_MIN, Rest
 
 FIRST_CHECK_S = 0.02
-"""An attempt that has mapped for less time cannot be judged yet."""
+"""Minimum time that an attempt must have spent mapping before its speed is evaluated."""
 
 PACE_KNOWN_S = 0.1
-"""After this time, the pace of quick records is known well enough to predict the time left."""
+"""Mapping time after which the rate of fast records is reliable enough to predict the rest."""
 
 STUCK_S = 0.1
-"""A record that takes longer is heavy, even after many light ones."""
+"""Time after which the current record counts as slow, even if many fast records preceded it."""
 
 HEAVY_RECORD_BATCH_S = 0.25
-"""The least patience with a record batch or a frame, which is one record with thousands of rows."""
+"""Minimum time for a record batch or frame to count as slow, since it holds thousands of rows."""
 
 REST_S_MIN = 0.05
-"""Less work than this is not worth giving to another worker."""
+"""Minimum amount of remaining work that is worth releasing to another worker."""
 
 FILLING_S_MAX = 2.0
-"""Records that would complete a batch are kept unless they take longer than this. Slower ones gain
-more from idle workers than from a full batch."""
+"""Maximum time for which an attempt keeps records just to complete a batch.
+
+Slower records gain more from idle workers than from a full batch.
+"""
 
 CHEAP_READING_S = 1.0
-"""The next attempt has to read the split up to its first record again. If that takes longer than
-this, and longer than the mapping has taken, a preempted attempt goes on."""
+"""Reading time up to which a preempted attempt always releases its remaining records.
+
+The next attempt has to reread the split up to its first record. If that takes longer than both this
+limit and the mapping so far, the preempted attempt continues instead.
+"""
 
 
 class _BatchPosition(NamedTuple):
-    """The position in the split of a batch as it was read."""
+    """The position of an input batch within its split.
 
-    number: int  # of its first record
+    Attributes:
+        number: the number of the batch's first record.
+        buffered: the number of records that were read since ``bytes_in`` last increased.
+    """
+
+    number: int
     records: int
     bytes_before: int
     bytes_in: int
-    buffered: int  # how many records have come since ``bytes_in`` last grew
+    buffered: int
 
     def bytes_at(self, index: int) -> int:
-        """The bytes of the split before this record. All records count as equally long."""
+        """Estimate the split's byte offset of record ``index``, assuming equally large records."""
         size = self.bytes_in - self.bytes_before
         return self.bytes_before + size * index // max(1, self.records)
 
 
 class RecordRange(NamedTuple):
-    """Neighbouring records to map. ``batch`` has the records from number ``start`` of the batch
-    that was read up to ``end``, or some of these."""
+    """A range of consecutive records to map.
+
+    ``start`` and ``end`` are indexes into the input batch. ``batch`` contains the records between
+    them, or a prefix of these records.
+    """
 
     batch: Batch
     start: int
@@ -76,12 +92,12 @@ class RecordRange(NamedTuple):
 
     @property
     def number(self) -> int:
-        """The number of the first record in the split."""
+        """The number of the range's first record within the split."""
         return self.read.number + self.start
 
 
 class RemainingRecords:
-    """The rest of a range: records still to be taken, and those given back."""
+    """The unmapped records of a range, including those that were released to other workers."""
 
     __slots__ = ("given_back", "values")
 
@@ -93,8 +109,11 @@ class RemainingRecords:
         return self.given_back + length_hint(self.values)
 
     def drain(self) -> None:
-        """Give back all records that are left. That is atomic: one call into C, which for the lazy
-        rows of a table makes no objects, and so starts no garbage collection."""
+        """Atomically release all remaining records.
+
+        This takes a single C call. For the lazy rows of a table, the call creates no objects, so it
+        cannot trigger a garbage collection.
+        """
         drain = getattr(self.values, "drain", None)
         self.given_back += len(list(self.values)) if drain is None else drain()
 
@@ -105,14 +124,14 @@ NOTHING_LEFT = RemainingRecords(iter([]))
 def should_give_back(
     spent_s: float, started: int, left: float, patience_s: float, current_record_s: float = 0.0
 ) -> bool:
-    """Whether an attempt should give back the records that it has not begun.
+    """Return whether an attempt's records are so slow that it should release the remaining ones.
 
     Args:
-        spent_s: since it began the first one.
-        started: records that it has begun.
-        left: remaining records, as far as known.
-        patience_s: for a record; infinite if the attempt must keep them all.
-        current_record_s: since it began the last one.
+        spent_s: the time since the first record started.
+        started: the number of records that have started.
+        left: the estimated number of remaining records.
+        patience_s: the time above which a record is slow. Infinite if no record may be released.
+        current_record_s: the time since the current record started.
     """
     if not started or not left or spent_s < FIRST_CHECK_S:
         return False
@@ -123,11 +142,11 @@ def should_give_back(
 
 
 def is_worth_sharing(spent_s: float, started: int, left: float, reading_s: float) -> bool:
-    """Whether idle slots should take over the records that an attempt has not begun.
+    """Return whether idle slots should take over the records that an attempt has not started.
 
-    Each of them has to repeat the reading so far, which has taken ``reading_s``. So work that is
-    mostly reading gains nothing, and half of the rest must take longer than that. The other
-    arguments are those of :func:`should_give_back`.
+    Each slot has to repeat the reading so far, which took ``reading_s``. So work that is mostly
+    reading gains nothing, and half of the remaining work must take longer than the reading.
+    :func:`should_give_back` describes the other arguments.
     """
     if not started or spent_s < max(PACE_KNOWN_S, reading_s):
         return False
@@ -140,20 +159,25 @@ def _is_record_batch(batch: Batch) -> bool:
 
 
 class RecordWindow:
-    """The records of a split that an attempt maps: first … last - 1, or all from the first on.
+    """The range of a split's records that an attempt maps, which shrinks if records are released.
 
-    The watcher thread calls :meth:`end_piece_if_due`, and the mapping thread all other methods.
-    Both can call :meth:`give_back`.
+    The range is ``first`` … ``last - 1``, or up to the end of the split if ``last`` is None.
+
+    The watcher thread calls :meth:`end_piece_if_due`, and the mapping thread calls all other
+    methods. Both can call :meth:`give_back`.
 
     Args:
-        patience_s: the average time for a record; slower ones are given back.
+        patience_s: the average time per record above which the remaining records are released.
         size_bytes: the size of the split.
 
     Attributes:
-        batch_records: how many records fill a batch of the task's steps.
+        rest: the records that were released, if any.
+        seek_s: the time spent on reading the split up to the first record.
+        batch_records: the number of records that fill a batch of the task's steps.
         has_frames: whether each record is a frame of rows.
-        shows_borders: whether results can depend on where tasks end. Idle slots are then no
-            reason to give records back.
+        shows_borders: whether results can depend on the boundaries between tasks. If so, records
+            are not released merely because slots are idle.
+        paused_until_s: the time at which the last pause ended. Infinite during a pause.
     """
 
     def __init__(
@@ -163,46 +187,60 @@ class RecordWindow:
         patience_s: float = math.inf,
         size_bytes: int = 0,
     ) -> None:
-        self.rest: Rest | None = None  # what was given back
+        self.rest: Rest | None = None
         self.has_ended_early = False
-        self.seek_s = 0.0  # time spent on reading before the first record
+        self.seek_s = 0.0
         self.batch_records = 1
         self.has_frames = False
         self.shows_borders = False
-        self._kept_before: float = 0  # no record before this one is given back
+        # Records before this number are never released.
+        self._kept_before: float = 0
         self._first = first
         self._last = last
         self._patience_s = patience_s
         self._size_bytes = size_bytes
-        self.paused_until_s = -math.inf  # the end of the last pause; infinite during one
+        self.paused_until_s = -math.inf
         self._lock = threading.Lock()
         self._created_s = time.monotonic()
-        self._first_bytes = 0  # of the split, before the first record
-        self._part: RecordRange | None = None  # the part that is being mapped
-        self._left = NOTHING_LEFT  # its remaining records
-        self._start_s = 0.0  # when its first record began
-        self._since_s: float | None = None  # since when it is mapped; None while more is read
-        self._spent_s = 0.0  # time spent on mapping before that
-        self._reading_s = 0.0  # time spent on reading in this pass
-        self._last_check = 0, 0.0  # records begun at the last check, and since when
+        # The byte offset of the window's first record in the split.
+        self._first_bytes = 0
+        # The range that is being mapped, and its remaining records.
+        self._part: RecordRange | None = None
+        self._left = NOTHING_LEFT
+        # The time at which the first record of this pass started.
+        self._start_s = 0.0
+        # The time at which mapping last resumed, or None while input is being read.
+        self._since_s: float | None = None
+        # The time spent on mapping before `_since_s`.
+        self._spent_s = 0.0
+        # The time spent on reading in this pass.
+        self._reading_s = 0.0
+        # The number of started records at the last check, and when that number was first seen.
+        self._last_check = 0, 0.0
         self._piece_s = math.inf
-        self._bytes_before = 0  # that earlier pieces of the attempt have read
-        self._is_cut = False  # the current pass ends with the current part
+        # The input bytes that the attempt's earlier partial outputs have consumed.
+        self._bytes_before = 0
+        # Whether the current pass ends after the current range.
+        self._is_cut = False
 
     @property
     def last(self) -> int | None:
-        """The record before which the window ends by now; None: the end of the split."""
+        """The current exclusive end of the window, or None if it extends to the end of the
+        split."""
         return self._last
 
     def make_piece(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
-        """Make this the window of one piece of an attempt (``cache/attempt.py``), which ends after
-        ``piece_s`` seconds. ``rest`` and ``bytes_before`` are those of the earlier pieces."""
+        """Limit this window to one partial output, which ends after ``piece_s`` seconds.
+
+        ``rest`` and ``bytes_before`` are the released records and the input bytes of the attempt's
+        earlier partial outputs. See ``cache/attempt.py``.
+        """
         self._piece_s = piece_s
         self.rest = rest
         self._bytes_before = bytes_before
 
     def begin_next_piece(self, last: int | None) -> None:
-        """Move the window to the records after the piece that has ended, up to ``last``."""
+        """Move the window to the records after the finished partial output, up to ``last``."""
         with self._lock:
             assert self._last is not None
             self._first, self._last = self._last, last
@@ -211,17 +249,18 @@ class RecordWindow:
     def parts(
         self, batches: Iterator[Batch], sizer: BatchSizer | None = None
     ) -> Iterator[RecordRange]:
-        """Yield the extent's records, for a first or later pass over the split.
+        """Yield the window's records in ranges. Each call starts a new pass over the split.
 
         Args:
-            sizer: gives the most records of each part when it begins.
+            sizer: provides the maximum length of each range, at the time when the range starts.
         """
         self.close()
         self.has_ended_early = self._is_cut = False
         number = bytes_in = buffered = 0
         for batch in self._timed(batches):
             if self._last is not None and number >= self._last:
-                return  # one batch late, so that the reader of the batches also sees their end
+                # We stop one batch late, so that the reader also gets to see the end of its input.
+                return
             buffered = 0 if batch.bytes_in > bytes_in else buffered + len(batch.values)
             read = _BatchPosition(number, len(batch.values), bytes_in, batch.bytes_in, buffered)
             number = number + read.records
@@ -236,7 +275,8 @@ class RecordWindow:
                 cut = end if sizer is None else min(end, start + sizer.size)
                 yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
                 if self._is_cut:
-                    return  # the next piece goes on with this batch
+                    # The next partial output resumes within this batch.
+                    return
                 start = cut - self._left.given_back
                 if self._last is not None:
                     end = min(end, self._last - read.number)
@@ -260,7 +300,7 @@ class RecordWindow:
         return Batch(positions, keys, values, bytes_in, *source)
 
     def enter(self, part: RecordRange, left: RemainingRecords) -> bool:
-        """Start these records. Returns False if they were given back while they were read."""
+        """Start mapping a range. Return False if the window has ended before it in the meantime."""
         with self._lock:
             if self._last is not None and part.number >= self._last:
                 return False
@@ -279,24 +319,24 @@ class RecordWindow:
             return True
 
     def position(self) -> int:
-        """The position of the last record taken, in the current part."""
+        """Return the position of the last record taken, within the current range."""
         with self._lock:
             part = self._part
             return 0 if part is None else len(part.batch.values) - length_hint(self._left) - 1
 
     @property
     def is_mapping(self) -> bool:
-        """Whether a part has been entered, and not left."""
+        """Whether a range of records is being mapped right now."""
         return self._part is not None and self._since_s is not None
 
     def record_number(self) -> int:
-        """The number of the last record taken, in the split."""
+        """Return the number of the last record taken, within the split."""
         assert self._part is not None
         return self._part.number + self.position()
 
     def leave(self) -> tuple[int, int]:
-        """End the part. Returns how many of its records were given back, and the bytes read up to
-        there."""
+        """Finish the current range. Return the numbers of released records and of consumed
+        bytes."""
         with self._lock:
             part = self._part
             given_back = self._left.given_back
@@ -309,7 +349,7 @@ class RecordWindow:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Inside the ``with`` block, time counts for no record, and nothing is given back."""
+        """Stop the records' clock inside the ``with`` block. No records are released meanwhile."""
         with self._lock:
             was_mapping = self._since_s is not None
             self.paused_until_s = math.inf
@@ -326,48 +366,58 @@ class RecordWindow:
                     self._last_check = -1, 0.0
 
     def keep_before(self, number: float) -> bool:
-        """Give back no record before this one: these can begin before the mapping thread takes them
-        (``calls/dispatcher.py``). Returns False if records have been given back already."""
+        """Prevent the records before ``number`` from being released.
+
+        Their calls can start before the mapping thread takes them (``calls/dispatcher.py``).
+        Returns False if some records have already been released.
+        """
         with self._lock:
             self._kept_before = number
             return self.rest is None
 
     def end_early(self) -> None:
-        """Map no more records after the current one, and give none to others."""
+        """Stop after the current record, without releasing the remaining records to other
+        workers."""
         with self._lock:
             self.has_ended_early = True
             self._left.drain()
 
     def end_piece(self) -> None:
-        """Leave the records after the current one to the attempt's next piece."""
+        """End the partial output after the current record. The next one gets the other records."""
         with self._lock:
             if self._part is not None and self._since_s is not None:
                 self._take_unbegun(self._part)
                 self._is_cut = True
 
     def end_piece_if_due(self, now_s: float) -> None:
-        """Call :meth:`end_piece` if the piece's time is over."""
+        """End the current partial output if its time limit has passed."""
         if now_s - self._start_s >= self._piece_s:
             self.end_piece()
 
     def ends_before(self, number: int) -> bool:
-        """Whether a piece that is mapped without :meth:`parts` ends before this record. It does
-        if its time is over."""
+        """Return whether the partial output ends before record ``number``.
+
+        This is for callers that do not use :meth:`parts`. If the time limit has passed, the partial
+        output is ended at that record.
+        """
         with self._lock:
             if time.monotonic() - self._created_s >= self._piece_s:
                 self._last = number
             return self._last == number
 
     def _take_unbegun(self, part: RecordRange) -> int:
-        """End the window before the records that have not begun. Returns the position of the first
-        one in the batch that was read. Call with the lock held."""
+        """End the window before the first unstarted record, and return its index in the input
+        batch.
+
+        The caller must hold the lock.
+        """
         self._left.drain()
         taken = part.start + len(part.batch.values) - self._left.given_back
         self._last = part.read.number + taken
         return taken
 
     def close(self) -> None:
-        """Note that nothing is being mapped, so that nothing can be given back."""
+        """Record that no range is being mapped, so that no records can be released."""
         with self._lock:
             self._part = self._since_s = None
 
@@ -379,14 +429,15 @@ class RecordWindow:
         is_full: bool = False,
         has_idle_slots: bool = False,
     ) -> Rest | None:
-        """Give back the records that have not begun, if that is worthwhile. Returns them.
+        """Release the unstarted records to other workers if that is worthwhile, and return them.
 
-        Never does so while more is read, however long that takes: others would have to read it too.
+        Nothing is released while input is being read, however long that takes, because other
+        workers would have to read the same input.
 
         Args:
-            is_preempted: give them back however fast they are, unless the window must keep them.
-            is_full: do so even if they are very little work, because the output is large enough.
-            has_idle_slots: give back quick records too, if they take long together.
+            is_preempted: release even fast records, unless the window has to keep them.
+            is_full: release even a small amount of work, because the output is large enough.
+            has_idle_slots: also release fast records if they take a long time in total.
         """
         with self._lock:
             part = self._part
@@ -432,7 +483,8 @@ class RecordWindow:
             taken = self._take_unbegun(part)
             taken += (self._first - read.number - taken) % together
             self._last = first = read.number + taken
-            if last is not None and first > last:  # the last batch has begun since the check
+            # The last batch has started since the check above, so there is nothing to release.
+            if last is not None and first > last:
                 self._last = last
                 return None
             self.rest = Rest(
@@ -447,11 +499,12 @@ class RecordWindow:
             return self.rest
 
     def _estimate_unread(self, read: _BatchPosition) -> float:
-        """About how many unread records follow within the extent."""
+        """Estimate the number of records in the window that have not been read yet."""
         if self._last is not None:
             return max(0, self._last - read.number - read.records)
         if not read.bytes_in:
             return read.buffered
         each_bytes = read.bytes_in / (read.number + read.records)
-        # A decompressor reads ahead, perhaps all of the file. On average, half of that is used up.
+        # A decompressor reads ahead, possibly through the whole file. On average, half of its
+        # buffered records have been consumed.
         return read.buffered + max(0, self._size_bytes - read.bytes_in) / each_bytes

@@ -1,16 +1,18 @@
-"""Runs a map attempt that takes what it can from the cache, and stores what it maps.
+"""Runs a map attempt that reuses cached output where it can, and caches the output that it
+computes.
 
-The attempt's records are cut into *pieces*. A piece is an entry of the cache, or is mapped like a
-small task and then becomes one. Mapping a piece ends after ``PIECE_S``, so little is lost in a
-crash::
+The attempt's output is divided into *partial outputs*. Each is either read from a cache entry, or
+mapped like a small task and then stored as an entry. A partial output ends after ``PIECE_S``
+seconds of mapping, so a crash loses little work::
 
     records   │ entry │ mapped, 4 s │ mapped │     entry     │ mapped, to the end │
 
-The scheduler divides tasks without regard to entries. So an entry belongs to the attempt that has
-its first record, even if it reaches beyond that attempt's last one, and the next attempt begins
-after it. All attempts agree on this, because the job's specification lists the entries.
+The scheduler ignores entries when it divides tasks. So an entry belongs to the attempt that has its
+first record, even if it extends beyond that attempt's last record, and the next attempt starts
+after the entry. All attempts agree on this, because the job's specification lists the entries.
 
-An attempt at a group of splits copies an entry for each. If one is of no use, it maps that split.
+An attempt at a group of splits copies one entry per split. If an entry is unusable, the attempt
+maps that split instead.
 """
 
 from __future__ import annotations
@@ -54,17 +56,18 @@ from map_reduce.util.job_local import is_in_script
 from map_reduce.util.user_warnings import join_warnings
 
 PIECE_S = 4.0
+"""Mapping time after which a partial output is ended and stored in the cache."""
 
 PIECE_S_SOON = 0.1
-"""For work that ``stores_soon``."""
+"""Mapping time after which a partial output is stored, if the work has ``stores_soon`` set."""
 
 
 class MappedPiece(NamedTuple):
-    """The outcome of mapping some records.
+    """The result of mapping the records of one partial output.
 
     Attributes:
-        settled: the tally without the last record, if that was skipped for a reason that can pass,
-            such as a lost connection. A later run tries that record again.
+        settled: the tally without the last record, if that record was skipped for a possibly
+            transient reason, such as a lost connection. A later run retries the record.
         is_storable: False if a file or an earlier record was skipped for such a reason.
     """
 
@@ -74,17 +77,19 @@ class MappedPiece(NamedTuple):
 
 
 class PieceMapper(Protocol):
-    """Maps some records as an attempt without a cache does."""
+    """Maps a range of records in the same way as an attempt without a cache."""
 
     def __call__(
         self, work: MapWork, block: Path | None, functions: LoadedFunctions, output: Path
     ) -> MappedPiece:
-        """Map the records in the tracker's window. ``block`` is the file with the split, if that is
-        a block. Raises what any attempt does."""
+        """Map the records in the tracker's window. Raises the same errors as any attempt.
+
+        ``block`` is the file that contains the split, if the split is a block.
+        """
 
 
 class CachedAttempt:
-    """One attempt with a cache. The arguments are those of ``run_attempt``."""
+    """A map attempt that uses the cache. ``run_attempt`` describes the arguments."""
 
     def __init__(
         self,
@@ -102,15 +107,19 @@ class CachedAttempt:
         self._cache = work.cache
         self._entries = local.entries
         self._block = local.split
-        self._member: range | None = None  # the bytes of that file that a group's split has
-        self._prefix = ""  # of the files of its entries; see CacheWork.locate
+        # In a group of splits, the byte range of the current split within the block.
+        self._member: range | None = None
+        # The file name prefix for the current split's entries. See CacheWork.locate.
+        self._prefix = ""
         self._output = output
         self._tracker = tracker
         self._functions = functions
         self._map_piece = map_piece
         self._bad_file = bad_file
-        self._last = work.last  # moves forward if records are given back
-        # The script has its own hash seed, so its partitions are not those of any other process.
+        # The end of the attempt's records, which decreases if records are released.
+        self._last = work.last
+        # The script has its own hash seed, so it partitions keys differently from any other
+        # process.
         self._usual_partitions = 0 if is_in_script() else work.partitions
         self._counts = Counts()
         self._tallies: list[Tally] = []
@@ -150,7 +159,8 @@ class CachedAttempt:
             self._restore(cached, entry)
 
     def _block_of_split(self) -> Path | None:
-        """Return the file with the current split, if that is a block."""
+        """Return a file that contains only the current split, or None if the split is not a
+        block."""
         if self._block is None or self._member is None:
             return self._block
         path = self._output.with_name("member")
@@ -171,7 +181,7 @@ class CachedAttempt:
         self._map_gap(position, None)
 
     def _restore(self, cached: CachedRange, entry: LocalEntry | None) -> None:
-        """Add an entry's output, or map its records if it is of no use."""
+        """Add a cache entry to the output, or map the entry's records if it is unusable."""
         name = OutputName.parse(cached.entry.name)
         assert name is not None
         entry = None if entry is None else reveal_entry(entry)
@@ -181,7 +191,7 @@ class CachedAttempt:
             block = self._block_of_split()
             position: int | None = cached.first
             while position is not None and position != cached.last:
-                # No other attempt would map records that are given back here.
+                # Never release these records: other attempts assume that the entry covers them.
                 position = self._map(block, position, cached.last, patience_s=math.inf)
             return
         tokens = self._cache.tokens
@@ -196,7 +206,7 @@ class CachedAttempt:
         self._count(records_in=records, records_reused=records, bytes_in=summary.bytes_in)
 
     def _suits(self, name: OutputName, summary: OutputSummary) -> bool:
-        """Whether an entry has the output that this attempt would make."""
+        """Return whether a cache entry contains the output that this attempt would produce."""
         if self._work.again and name.combiner == ADDED_UP:
             return False
         border = self._functions.border
@@ -208,7 +218,7 @@ class CachedAttempt:
         )
 
     def _map_gap(self, first: int, last: int | None) -> None:
-        """Map those of the records first … last - 1 that are, and stay, this attempt's."""
+        """Map the uncached records first … last - 1, as far as they belong to this attempt."""
         position: int | None = first
         while position is not None:
             end = min((end for end in (last, self._last) if end is not None), default=None)
@@ -219,7 +229,7 @@ class CachedAttempt:
     def _map(
         self, block: Path | None, first: int, last: int | None, patience_s: float
     ) -> int | None:
-        """Map and store one piece. Returns the record after it, or None at the split's end."""
+        """Map and cache one partial output. Return the next record, or None at the split's end."""
         tracker = self._tracker
         path = self._output.with_name("piece")
         window = RecordWindow(first, last, patience_s, get_split_bytes(self._work.split))
@@ -229,7 +239,9 @@ class CachedAttempt:
         self._bad_file.begin_piece()
         work = replace(self._work, first=first, last=last)
         piece = self._map_piece(work, block, self._functions, path)
-        tracker.on_restart = return_none  # it would hide the lines that later pieces print
+        # Stop reporting restarts, because that would hide the lines that later partial outputs
+        # print.
+        tracker.on_restart = return_none
         if window.rest is not None:
             self._last = window.rest.first
         counts = piece.output.counts
@@ -252,7 +264,8 @@ class CachedAttempt:
     def _store(
         self, piece: MappedPiece, path: Path, first: int, last: int | None, has_sums: bool
     ) -> None:
-        """Hand a piece's file to the node as an entry, or delete it."""
+        """Pass a partial output to the node as a cache entry, or delete it if it cannot be
+        cached."""
         counts = piece.output.counts
         tally = piece.output.tally
         split = self._cache.split

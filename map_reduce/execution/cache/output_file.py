@@ -1,12 +1,12 @@
-"""Defines the file in which the cache keeps the output of some records.
+"""Defines the file format of a cache entry that contains the output for a range of records.
 
-    ┌ output ───────────────────────────────┐┌ summary ┐┌ 4 bytes ──────────────┐
+    ┌ output ─────────────────────────────────┐┌ summary ┐┌ 4 bytes ──────────────┐
     │ segments, or pickled ([keys], [values]) ││ msgpack ││ length of the summary │
-    └───────────────────────────────────────┘└─────────┘└───────────────────────┘
+    └─────────────────────────────────────────┘└─────────┘└───────────────────────┘
 
-If records were skipped, they follow the output (``pickling/skipped_records.py``).
-The summary comes last, so a finished output becomes an entry without being copied. The cache's
-store checks the file's bytes. If the file has a secret, all of it is concealed
+Skipped records, if any, follow the output (``pickling/skipped_records.py``). The summary comes
+last, so that a finished output can become an entry without being copied. The cache's store verifies
+the file's integrity. If the file contains a secret, the whole file is concealed
 (``util/secret_values.py``).
 """
 
@@ -33,13 +33,13 @@ _LENGTH_BYTES = 4
 
 
 class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
-    """What an attempt reports about an output. The order of these fields is a format.
+    """The metadata at the end of a cached output. The field order is part of the stored format.
 
     Attributes:
-        partitions: 0 if every reader has to partition the keys again.
-        tokens: those by which the output's pickles refer to the script's classes and markers.
-        bad_bytes: the size of the records that were skipped.
-        border_rule: that of the ``BorderLabel`` among its steps, if there is one.
+        partitions: the number of partitions, or 0 if every reader has to repartition the keys.
+        tokens: the tokens by which the output's pickles refer to the script's classes and markers.
+        bad_bytes: the size of the skipped records.
+        border_rule: the rule of the skip boundary (``BorderLabel``) among the steps, if any.
     """
 
     size_bytes: int
@@ -53,7 +53,7 @@ class OutputSummary(msgspec.Struct, frozen=True, array_like=True):
 
 
 def append_summary(path: Path, summary: OutputSummary) -> None:
-    """Make an entry of the file with an output. Raises OSError."""
+    """Turn an output file into a cache entry by appending its summary. Raises OSError."""
     data = msgspec.msgpack.encode(summary)
     with open(path, "ab") as file:
         file.write(data + len(data).to_bytes(_LENGTH_BYTES, "big"))
@@ -61,7 +61,7 @@ def append_summary(path: Path, summary: OutputSummary) -> None:
 
 
 def reveal_entry(entry: LocalEntry) -> LocalEntry | None:
-    """Return an entry with its secrets; None if this process lacks one, or cannot read it."""
+    """Return an entry with its secrets restored, or None if it is unreadable or one is unknown."""
     try:
         with entry.open() as file:
             if file.read(len(MARK)) != MARK:
@@ -72,7 +72,7 @@ def reveal_entry(entry: LocalEntry) -> LocalEntry | None:
 
 
 def read_summary(entry: LocalEntry) -> OutputSummary | None:
-    """Return the summary of an entry; None if it cannot be read, or has another format."""
+    """Return an entry's summary, or None if the entry is unreadable or has another format."""
     try:
         with entry.open() as file:
             file.seek(-_LENGTH_BYTES, os.SEEK_END)
@@ -87,7 +87,8 @@ def read_summary(entry: LocalEntry) -> OutputSummary | None:
 
 
 def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
-    """Yield the segments of an output: each header, and the segment's bytes including it."""
+    """Yield ``(header, data)`` for each segment of a cached output. ``data`` includes the
+    header."""
     with entry.open() as file:
         while file.tell() < size_bytes:
             start = file.read(HEADER.size)
@@ -96,7 +97,7 @@ def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentH
 
 
 def read_pairs(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[list[Any], list[Any]]]:
-    """Yield the keys and the values of an output that is not shuffled, in order."""
+    """Yield the ``(keys, values)`` lists of a cached output that is not shuffled, in order."""
     with entry.open() as file:
         while file.tell() < size_bytes:
             yield load(file, "the items in the cache")

@@ -1,4 +1,4 @@
-"""Joins the outputs of an attempt's pieces, cached or just mapped, to the attempt's output."""
+"""Joins an attempt's partial outputs, whether cached or newly mapped, into its final output."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from map_reduce.messages.local_files import LocalEntry
 from map_reduce.messages.work import KeptOutput
 
 HELD_BYTES_MAX = 1 << 20
-"""Smaller outputs are joined in memory, since making a file takes longer than their task."""
+"""Maximum output size to join in memory. Creating a file would take longer than a small task."""
 
 
 class PieceOutput(NamedTuple):
-    """The first ``size_bytes`` of an entry, with the output of some records.
+    """A partial output, which occupies the first ``size_bytes`` of a cache entry.
 
     Attributes:
-        is_current: whether its segments can be passed on as they are.
-        as_ones: whether each of its values has to be replaced by 1, for a job that counts them.
+        is_current: whether the segments can be copied unchanged, without being encoded again.
+        as_ones: whether each value has to be replaced by 1, for a job that counts the values.
     """
 
     entry: LocalEntry
@@ -40,7 +40,7 @@ class PieceOutput(NamedTuple):
 
 
 class JoinedOutput(NamedTuple):
-    """The output of an attempt. ``path`` is its file, if it has one."""
+    """An attempt's final output. ``path`` is None if the output has no file."""
 
     sizes: tuple[int, ...]
     values: int
@@ -50,10 +50,10 @@ class JoinedOutput(NamedTuple):
 
 
 class OutputJoiner(Protocol):
-    """Takes the outputs of pieces, in the order of their records."""
+    """Joins partial outputs, which are added in the order of their records."""
 
     def add(self, piece: PieceOutput) -> bool:
-        """Copy an output. Returns whether its ints were added up without a combiner."""
+        """Append a partial output. Return whether its ints were summed without a combiner."""
 
     def finish(self) -> JoinedOutput: ...
 
@@ -61,13 +61,14 @@ class OutputJoiner(Protocol):
 
 
 class SegmentJoiner:
-    """Joins outputs that are shuffled. Their segments follow one another, as after spills."""
+    """Joins partial outputs for a shuffle by concatenating their segments, as after spills."""
 
     def __init__(self, path: Path, small: bytearray | None, partitions: int) -> None:
         self._path = path
         self._small = small
         self._runs = RunFile(path.with_name("joined"), partitions)
-        self._held: list[list[bytes]] = [[] for _ in range(partitions)]  # later than the runs
+        # The segments that are still in memory, by partition. They come after the spilled runs.
+        self._held: list[list[bytes]] = [[] for _ in range(partitions)]
         self._sizes = [0] * partitions
         self._values = self._held_bytes = 0
 
@@ -106,7 +107,7 @@ class SegmentJoiner:
 
 
 def _repartition(data: bytes, partitions: int, as_ones: bool) -> Iterator[tuple[int, bytes]]:
-    """Encode a segment again, for this process's classes and this job's partitions."""
+    """Re-encode a segment for this process's classes and this job's partitions."""
     header, segment, _ = decode_own_segment(data)
     keys, counts, values = segment.lists
     if as_ones:
@@ -126,7 +127,8 @@ def _repartition(data: bytes, partitions: int, as_ones: bool) -> Iterator[tuple[
 
 
 class PairJoiner:
-    """Joins the outputs of a stage without a shuffle, by handing their pairs to its writer."""
+    """Joins the partial outputs of a stage without a shuffle, by passing the pairs to its
+    writer."""
 
     def __init__(self, path: Path, writer: ResultWriter, partitions: int) -> None:
         self._path = path
@@ -151,7 +153,7 @@ class PairJoiner:
 
 
 class PieceWriter(ResultWriter):
-    """Writes the pairs of a piece for a :class:`PairJoiner`."""
+    """Writes the pairs of a partial output in the format that :class:`PairJoiner` reads."""
 
     def _explain_unpicklable(
         self, keys: list[Any], values: list[Any], error: Exception

@@ -1,4 +1,4 @@
-"""Lets the pieces of one attempt share a reader, so that its split is read only once."""
+"""Shares one reader between an attempt's partial outputs, so that the split is read only once."""
 
 from __future__ import annotations
 
@@ -10,30 +10,34 @@ from map_reduce.execution.work_stealing import RecordWindow
 
 
 class ResumingReader:
-    """Continues the reader of the previous pass over a split, if the new pass begins later."""
+    """Resumes reading a split where the previous pass stopped, if the new pass starts later."""
 
     def __init__(self) -> None:
         self._batches: Iterator[Batch] = iter(())
         self._mode: object = None
-        self._first = -1  # at which the previous pass began
-        self._current: Batch | None = None  # the last batch that was read
-        self._records_before = 0  # that batch
+        # The record at which the previous pass started.
+        self._first = -1
+        # The last batch that was read, and the numbers of records and bytes before it.
+        self._current: Batch | None = None
+        self._records_before = 0
         self._bytes_before = 0
         self._chunks: Iterator[TextChunk | None] | None = None
-        self._text_records = self._text_bytes = 0  # in the chunks that were read
+        # The numbers of records and bytes in the text chunks that were read so far.
+        self._text_records = self._text_bytes = 0
 
     @property
     def has_read_batches(self) -> bool:
-        """If so, :meth:`read_text` must not be called any more."""
+        """Whether :meth:`read` has been used, after which :meth:`read_text` must not be called."""
         return self._first >= 0
 
     def read_text(
         self, first: int, window: RecordWindow, chunks: Iterator[TextChunk | None]
     ) -> Iterator[TextChunk | None]:
-        """Yield the text of a piece, and None if it does not consist of whole chunks.
+        """Yield the text chunks of a partial output, or None if it is not aligned with the chunks.
 
         Args:
-            chunks: those of the whole split. Only the first piece reads its own.
+            chunks: the chunks of the whole split. Later calls ignore this argument, and continue
+                with the iterator from the first call.
         """
         self._chunks = self._chunks or chunks
         bytes_before = self._text_bytes
@@ -57,10 +61,10 @@ class ResumingReader:
     def read(
         self, first: int, mode: object, open_batches: Callable[[], Iterator[Batch]]
     ) -> Iterator[Batch]:
-        """Yield the batches of the split. Those before record ``first`` can be placeholders.
+        """Yield the batches of the split. Records before ``first`` can be placeholders.
 
         Args:
-            mode: is equal for calls whose ``open_batches`` read in the same way.
+            mode: identifies how ``open_batches`` reads. A reader is resumed only for an equal mode.
         """
         is_later = first > self._first >= 0 and first >= self._records_before
         if not is_later or mode != self._mode:

@@ -1,8 +1,8 @@
-"""Keeps attempts in the script from storing answers under a key that no longer fits them.
+"""Prevents inline attempts from caching results under an outdated cache key.
 
-A worker has copies of the functions as they were when their key was made. An attempt in the script
-calls the originals, and the script can have changed their variables since. What the functions
-change by themselves does not count, because they would do the same in a worker.
+A worker has copies of the functions from the time when their key was computed. An inline attempt
+calls the originals, whose variables the script may have changed since then. Changes that the
+functions make themselves are ignored, because they would also happen in a worker.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from map_reduce.pickling.job_functions import JobFunctions
 
 
 def _list_keyed_parts(given: object) -> list[object]:
-    """Return what decides the keys, without the state of attempts and the steps with a version."""
+    """Return the objects that determine cache keys, omitting attempt state and versioned steps."""
     if isinstance(given, LoopFunction):
         return [] if given.has_version else [given.function]
     if not isinstance(given, PipelineProgram):
@@ -32,15 +32,16 @@ def _list_keyed_parts(given: object) -> list[object]:
 
 
 class StateGuard:
-    """Compares the functions at the start of each wait with what the previous wait has left."""
+    """Detects whether the script has changed a job's functions between two waits for the job."""
 
     def __init__(self, functions: JobFunctions) -> None:
         self._functions = [part for given in functions for part in _list_keyed_parts(given)]
         self._parts = self._take_parts()
-        self._is_waiting = False  # whether the script has only run attempts since the last check
+        # Whether the script has run nothing but attempts since the last check.
+        self._is_waiting = False
 
     def check(self) -> None:
-        """Call this before an attempt. Raises FunctionError if the script has made a change."""
+        """Raise FunctionError if the script has changed the functions. Call before each attempt."""
         if self._is_waiting:
             return
         if change := describe_change(self._parts, self._take_parts()):
@@ -52,14 +53,18 @@ class StateGuard:
         self._is_waiting = True
 
     def end_wait(self) -> None:
-        """Note that the script's own code runs next."""
+        """Take a snapshot of the functions before control returns to the user's script."""
         if self._is_waiting:
             self._parts = self._take_parts()
             self._is_waiting = False
 
     def _take_parts(self) -> dict[str, bytes]:
-        """Leave out source files, whose edits do not reach loaded code, and what cannot be
-        compared: no later run finds the answers of such functions."""
+        """Return the named digests of the functions' code and state.
+
+        Source files are omitted, because editing them does not affect loaded code. Values that
+        cannot be compared are omitted too, because no later run finds the cached results of such
+        functions.
+        """
         parts = fingerprint_code({"functions": self._functions}, Cache(), is_inline=True).parts
         return {
             name: part

@@ -1,8 +1,8 @@
-"""Lists the other forms in which an item can have received a stored answer.
+"""Lists the equivalent forms of an item under which its call result may have been cached.
 
-A saved ``Decimal("12.99")`` is read as ``12.990000000`` from a file without a note of its own type
-(``writers/type_metadata.py``), such as one of 0.5.0. An answer that was paid for under either form
-must be found under the other.
+A saved ``Decimal("12.99")`` is read back as ``12.990000000`` from a file without type metadata
+(``writers/type_metadata.py``), such as a file written by 0.5.0. The result of a paid call that was
+cached under either form must also be found under the other.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from itertools import chain, islice, product
 from typing import Any
 
 FILE_PLACES = (9, 18, 28)
-"""The places that 0.5.0 has given to Decimals in its files."""
+"""The numbers of decimal places with which release 0.5.0 saved Decimals."""
 
 FORMS_MAX = 128
 """The maximum number of forms to try for an item with no cached result."""
 
 DEPTH_MAX = 8
-"""Decimals that are nested more deeply stay as they are."""
+"""Maximum nesting depth at which Decimals are converted to other forms."""
 
 _EXACT = Context(prec=MAX_PREC)
 _DIGITS_MAX = 76
 _AS_INTS = -1
 
 ColumnPath = tuple[Any, ...]
-"""The keys that lead to a value. All items of a list are in the same column."""
+"""The sequence of keys that leads to a nested value. All elements of a list share one path."""
 
 
 def list_other_forms(item: Any) -> Iterator[Any]:
-    """Yield equal items whose Decimals have other places, beginning with the most likely."""
+    """Yield equal items whose Decimals have other numbers of decimal places, most likely first."""
     if not _can_have_decimals(item):
         return
     columns: defaultdict[ColumnPath, list[Decimal]] = defaultdict(list)
@@ -48,10 +48,11 @@ def list_other_forms(item: Any) -> Iterator[Any]:
 
 
 def _can_have_decimals(item: Any) -> bool:
-    """Search an item without copying it. Most items have no Decimals."""
+    """Return whether an item contains Decimals, without copying it. Most items contain none."""
     parts = [item]
     seen = set()
-    for part in parts:  # the list grows
+    # This is a breadth-first search, so the list grows during the loop.
+    for part in parts:
         kind = type(part)
         if kind is Decimal:
             return True
@@ -62,7 +63,7 @@ def _can_have_decimals(item: Any) -> bool:
 
 
 def _list_places(values: list[Decimal]) -> list[int | None]:
-    """Return the other places that a column with these values can have had."""
+    """Return the other numbers of decimal places that a column with these values may have had."""
     own = max(map(_count_places, values))
     if own in FILE_PLACES:
         needed = max(_count_places(value.normalize(_EXACT)) for value in values)
@@ -88,8 +89,10 @@ def _with_places(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
 
 
 def _replace_decimals(item: Any, change: Callable[[ColumnPath, Decimal], Any]) -> Any:
-    """Return a copy of dicts, lists and tuples, with changed Decimals if a table can hold them."""
-    copies: dict[int, Any] = {}  # an item can share parts, or contain itself
+    """Copy nested dicts, lists and tuples, applying ``change`` to each Decimal that fits a
+    table."""
+    # Memoize the copies, because an item can contain shared or circular references.
+    copies: dict[int, Any] = {}
 
     def copy(value: Any, column: ColumnPath) -> Any:
         kind = type(value)

@@ -1,4 +1,4 @@
-"""Runs the calls of a map attempt beside its map loop, and hands their outcomes to that loop."""
+"""Runs a map attempt's calls concurrently with its map loop, and passes their outcomes to it."""
 
 from __future__ import annotations
 
@@ -59,28 +59,32 @@ from map_reduce.util.job_local import JobLocal, is_in_script
 from map_reduce.util.user_warnings import Warnings, context_for_warnings, join_warnings, warn
 
 JOURNAL_S = 2.0
+"""Interval at which the journal of call outcomes is passed to the node."""
 
 JOURNAL_S_SOON = 0.25
-"""After a failure."""
+"""Interval at which the journal is passed to the node after an earlier attempt has failed."""
 
 TRACED_ATTEMPT = 2
-"""If calls run side by side, a crash cannot be traced to one record. So from this attempt on,
-counted from 0, the calls that were in flight at the last crash are made one at a time."""
+"""The first attempt number, counted from 0, at which calls run serially to trace a crash.
+
+While calls run concurrently, a crash cannot be attributed to one record. So from this attempt on,
+the calls that were in flight during the last crash run one at a time.
+"""
 
 LOOK_BACK_RECORDS = 1000
-"""If a task begins among the records of one origin, it counts up to this many earlier ones."""
+"""Maximum number of earlier records to count if a task starts amid records with the same origin."""
 
 GROUP_RECORDS_MIN, GROUP_RECORDS_MAX = 32, 1024
-"""Records are looked up in groups. The first is small, so that the calls begin soon."""
+"""Size range for a group of cache lookups. The first group is small, so that calls start early."""
 
 GROUP_BYTES_MAX = 4 << 20
-"""A group ends when its records, or their stored answers, have this size."""
+"""Maximum size of the records, or of their cached results, in one group of lookups."""
 
 _NO_SEARCH = "Its bad items are not searched for with calls_max, or if the service seems to be down"
 
 
 class _StageState(threading.local):
-    """What the thread that runs attempts keeps from one attempt of a stage to the next."""
+    """The state that a worker's thread keeps between consecutive attempts of the same stage."""
 
     stage: tuple[str, int] | None = None
 
@@ -95,15 +99,15 @@ class _StageState(threading.local):
 _state = _StageState()
 
 _digesters: JobLocal[dict[int, StageDigester]] = JobLocal(lambda: defaultdict(StageDigester))
-"""The digester of each stage. Unlike ``_state``, it is kept while another stage's attempt runs."""
+"""The digester of each stage. Unlike ``_state``, it survives attempts of other stages."""
 
 
 class AttemptCalls:
-    """The calls of one attempt. The arguments are those of ``run_attempt``.
+    """Manages the calls of one map attempt. ``run_attempt`` describes the arguments.
 
     Attributes:
-        can_end_piece: whether the output so far could be handed over.
-        piece_end: the record before which the current piece has ended; 0 if it has not.
+        can_end_piece: returns whether the output so far can be passed to the node.
+        piece_end: the record before which the current partial output has ended, or 0 if it is open.
     """
 
     def __init__(
@@ -131,10 +135,12 @@ class AttemptCalls:
             self._serial_calls = 4 * self._calls.limits.concurrency
         self._buffer = ReorderBuffer(math.inf if self._serial_calls else -1)
         self._thread_id = threading.get_ident()
-        self._last_errors: list[BaseException | None] = []  # of a record, or of a batch's items
+        # The error of the last record, or the errors of the items in the last batch.
+        self._last_errors: list[BaseException | None] = []
         self._records_kept = 0.0
         self._extra_failed = 0
-        self._counts: Counter[str] = Counter()  # fields of Counts, since the last piece
+        # Increments for the fields of Counts since the last partial output.
+        self._counts: Counter[str] = Counter()
         self._answers = UsedAnswers()
         self._warnings: Warnings = ()
         self._streak = FailureStreak()
@@ -142,13 +148,14 @@ class AttemptCalls:
         end = count_split_records(order.work.split) if order.work.last is None else order.work.last
         self._records = range(order.work.first, end or 0)
         self._cutter = PieceCutter(self._records, self._calls.pieces_max, self._buffer)
-        self._started = self._retried = 0  # the calls that earlier pieces have counted
+        # The numbers of calls that earlier partial outputs have already reported.
+        self._started = self._retried = 0
         self.can_end_piece: Callable[[], bool] = lambda: False
         self.piece_end = 0
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Make calls while the block runs the map loop. Raises OSError and MapReduceError."""
+        """Run the calls while the ``with`` block maps. Raises OSError and MapReduceError."""
         _state.enter(
             (self._order.attempt.job_id, self._order.attempt.stage),
             self._managed.retry,
@@ -159,7 +166,8 @@ class AttemptCalls:
             self._tracker.window.keep_before(math.inf)
         with ExitStack() as stack:
             if self._managed.seeder is not None and self._calls.limits.concurrency > 1:
-                from map_reduce.execution import seeding  # late: few jobs have a seed
+                # Imported lazily, because few jobs have a seed.
+                from map_reduce.execution import seeding
 
                 seeder = self._managed.seeder
                 function = self._managed.function
@@ -190,7 +198,8 @@ class AttemptCalls:
             self._managed.take_result = self._take_result
             stack.enter_context(providing_origins(self._tell_origin))
             run = dispatcher.run(self._restore_groups(earlier), thread, self._needs_call)
-            # In a new context, since that of this thread stops the clock of the map loop.
+            # Use a fresh context, because pausing the clock in this thread's context would pause
+            # the map loop's clock.
             ended = context_for_warnings().run(asyncio.run_coroutine_threadsafe, run, loop)
             ended.add_done_callback(lambda _: self._buffer.fail(ended.exception() or EOFError()))
             stack.callback(ended.result)
@@ -215,7 +224,8 @@ class AttemptCalls:
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
     def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
-        """Yield the attempt's records, with the outcomes that they have had before."""
+        """Yield the attempt's records in groups, with their outcomes from earlier attempts or
+        runs."""
         for records in self._read_groups():
             group = []
             size_bytes = 0
@@ -244,11 +254,14 @@ class AttemptCalls:
         yield group
 
     def _read_records(self) -> Iterator[tuple[RecordCall, int]]:
-        """Yield the attempt's records, each with the number of bytes that have been read. They are
-        copies, so the map loop has unchanged ones.
+        """Yield a call for each of the attempt's records, with the number of bytes read so far.
 
-        The records of an earlier task that have the origin of the first one come before it.
-        Otherwise an equal record of this task would take their answer in place of its own.
+        The records are read separately from the map loop, so the calls cannot mutate the loop's
+        records.
+
+        Records of the preceding task that have the same origin as the first record are yielded
+        first. Otherwise, an equal record of this task would receive their cached result instead of
+        its own.
         """
         work = self._work
         skipping = self._order.skipping
@@ -299,10 +312,11 @@ class AttemptCalls:
         return True
 
     def _take_result(self) -> Any:
-        """Return what the function has returned for the map loop's record, or raise its error."""
+        """Return the result of the call for the map loop's current record, or raise its error."""
         number = self._tracker.window.record_number()
         if number >= self._buffer.ahead_from and self._tracker.note is not None:
-            self._tracker.note("", -1, "", "")  # a crash can come from any call in flight
+            # Clear the crash trace, because any call in flight can cause a crash.
+            self._tracker.note("", -1, "", "")
         try:
             call = self._buffer.take(number)
         except Exception as error:
@@ -347,7 +361,7 @@ class AttemptCalls:
             self.piece_end = self._tracker.window.last or 0
 
     def begin_next_piece(self) -> None:
-        """Let the map loop go on after the piece that has ended."""
+        """Let the map loop continue with the records after the finished partial output."""
         self._tracker.window.begin_next_piece(self._work.last)
         self._cutter.begin_piece(self.piece_end)
         self.piece_end = 0
@@ -368,10 +382,11 @@ class AttemptCalls:
                 failure.kind = TaskTimeoutError
 
     def note_failure(self, failure: UserCodeFailure) -> None:
-        """Look at the failure of a record that can be skipped, and mark it if it is final.
+        """Mark a skippable record's failure as final if it is, and update the streak of failures.
 
         Raises:
-            UserCodeFailure: all calls fail (``scheduling/jobs/circuit_breaker.py``).
+            UserCodeFailure: too many consecutive calls have failed
+                (``scheduling/jobs/circuit_breaker.py``).
         """
         self._mark_if_final(failure)
         if not failure.is_final or failure.is_further_item:
@@ -392,9 +407,11 @@ class AttemptCalls:
             raise UserCodeFailure(BadRecordsError, "", self._streak.describe())
 
     def add_to(self, output: MapOutput) -> MapOutput:
-        """Return an output with the metrics of the calls since the last piece. Raises OSError."""
+        """Return ``output`` with the call metrics since the last partial output. Raises OSError."""
         if self._calls.limits.cache_key:
-            self._journal.flush()  # a result that a loop has got must outlast a kill
+            # Any result that the script has received must be cached, even if this process is
+            # killed.
+            self._journal.flush()
         status = self._tracker.call_status()
         assert status is not None
         counts = replace(

@@ -1,4 +1,4 @@
-"""Decides how long a record waits before its function is called again."""
+"""Computes the exponential backoff before a failed call is retried."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from map_reduce.util.retry_after import read_retry_after_s
 
 JITTER = 0.25
 
-_random = random.Random()  # its own, since users seed the shared one
+# Use a private generator, because users seed the global one.
+_random = random.Random()
 
 
 def choose_wait_s(retry: Retry, failures: int, error: BaseException) -> float:

@@ -1,4 +1,4 @@
-"""Defines the call for a batch whose items each have one result, which the cache keeps singly."""
+"""Defines the call for a batch with one result per item, where each result is cached separately."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from map_reduce.util.plurals import format_count
 
 @dataclass(eq=False)
 class BatchCall(RecordCall):
-    """A batch of ``map_batches(per_item=True)``. Its function gets only the missing items.
+    """The call for a batch of ``map_batches(per_item=True)``.
+
+    The user's function receives only the items that have no earlier result.
 
     Attributes:
-        parts: one for each item.
-        missing: the parts that no journal has.
-        raised: its error, if that comes from the function and not from the check of its results.
+        parts: a :class:`RecordCall` for each item.
+        missing: the parts that have no result in any journal.
+        raised: the batch's error if the function raised it, but not if validating the results did.
     """
 
     parts: list[RecordCall] = field(init=False)
@@ -29,7 +31,8 @@ class BatchCall(RecordCall):
         self.parts = self.missing = [RecordCall(self.number, self.origin, one) for one in self.item]
 
     def ask_for(self, missing: list[RecordCall]) -> bool:
-        """Leave all other parts out of the call. Returns whether no call is needed."""
+        """Restrict the call to the ``missing`` parts. Return True if that makes the call
+        unnecessary."""
         self.missing, self.item = missing, [part.item for part in missing]
         if not missing:
             self.conclude([], None)
@@ -37,13 +40,14 @@ class BatchCall(RecordCall):
         return not missing
 
     def select(self, parts: list[RecordCall]) -> BatchCall:
-        """Return a further call for some of the missing parts, which get its outcome."""
+        """Return a new call for a subset of the missing parts, which receive that call's
+        outcome."""
         call = BatchCall(self.number, self.origin, [], self.digest, set_seeds=self.set_seeds)
         call.ask_for(parts)
         return call
 
     def keep_good_parts(self) -> None:
-        """Replace its error with the results of its parts, unless all of these have failed."""
+        """Replace the batch's error with the results of its parts, unless all parts have failed."""
         if not all(type(part.result) is FailedItem for part in self.parts):
             self.ask_for([])
 
@@ -53,7 +57,8 @@ class BatchCall(RecordCall):
         self.is_restored = self.ask_for([])
 
     def split_result(self, whole: RecordCall) -> bool:
-        """Take the result that a run without ``per_item`` has stored. Returns whether it fits."""
+        """Adopt the batch result that a run without ``per_item`` cached. Return whether it is
+        valid."""
         self.counters, self.needs_origin = whole.counters, whole.needs_origin
         self.conclude(whole.result, None)
         self.is_cached = self.error is None
@@ -88,7 +93,8 @@ class BatchCall(RecordCall):
                 self.counters[name] = self.counters.get(name, 0) + amount
 
     def _list_results(self, result: Any) -> list[Any]:
-        from map_reduce.execution.pipeline.fusion import iterate_results  # late: not for jobs
+        # Imported lazily, because only pipelines need it.
+        from map_reduce.execution.pipeline.fusion import iterate_results
 
         results = list(iterate_results(result))
         if len(results) != len(self.missing):
@@ -111,9 +117,11 @@ class BatchCall(RecordCall):
     def to_rows(self) -> list[JournalRow]:
         if type(self.result) is NotCalled:
             return []
-        if self.error is not None or not self.digest:  # no cache will keep it
+        # A failed batch, or a batch without a digest, is not cached, so journal it as one row.
+        if self.error is not None or not self.digest:
             return super().to_rows()
-        if self.missing:  # one row is enough to show them
+        # Attach the printed output to only one row, so that it is shown only once.
+        if self.missing:
             self.missing[0].printed = self.printed
         rows = [row for part in self.missing for row in part.to_rows()]
         self.size_bytes += sum(part.size_bytes for part in self.missing)

@@ -1,7 +1,7 @@
-"""Finds the answers that earlier runs have stored for items, and unpickles them.
+"""Looks up and unpickles the call results that earlier runs have cached.
 
-The script of a loop and the workers of a job both use this, so they find each other's answers.
-Under a script's own digest of an item, it finds a link and follows it.
+Both a loop's script and a job's workers use this module, so they find each other's results. A
+digest that the script computed for an item leads to a link, which the lookup follows.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ from map_reduce.util.secret_values import reveal
 log = logging.getLogger("map_reduce.execution.calls.stored_answers")
 
 REJECTED_MAX = 8
-"""An item is called again if this many of its stored answers cannot be used."""
+"""Maximum number of unusable cached results to try for an item before it is called again."""
 
 
 class Question(NamedTuple):
-    """The key of an item, and the values from which its digest was made."""
+    """A cache query: an item's key, and the values from which the key's digest was computed."""
 
     key: AnswerKey
     values: Sequence[Any]
 
 
 class FoundAnswer(NamedTuple):
-    """A stored answer with its unpickled result, and the digest under which it is stored."""
+    """A cache hit: the unpickled result, its stored form, and the digest under which it was
+    found."""
 
     result: Any
     stored: StoredAnswer
@@ -44,14 +45,14 @@ class FoundAnswer(NamedTuple):
 
 
 class AnswerLookup:
-    """The stored answers of one function, as one process sees them.
+    """Looks up the cached call results of one function.
 
     Args:
-        digester: makes further digests, and its tokens count too.
-        tokens: those of the function in this run.
+        digester: computes alternative digests. Its tokens are used in addition to ``tokens``.
+        tokens: the function's object tokens in this run.
         unpickle: loads a result.
-        asker: has made the digests of the questions, if ``digester`` has not.
-        fallback: makes a second digest for an item that has no answer under its own.
+        asker: the digester that computed the digests in the queries, if it is not ``digester``.
+        fallback: computes a second digest for an item that has no result under its primary digest.
     """
 
     def __init__(
@@ -74,9 +75,13 @@ class AnswerLookup:
         self._aliases: dict[ObjectTokens, dict[str, str]] = {}
 
     def look_up(self, questions: Sequence[Question]) -> list[FoundAnswer | None]:
-        """Return the answer to each question, or None if its item needs a call. To bound the
-        memory, only the first questions may be answered, but always at least one."""
-        self._aliases = {}  # new items can have brought new tokens
+        """Return the cached result for each query, or None for an item that needs a call.
+
+        To limit memory use, the list can cover only the first queries, but it always covers at
+        least one.
+        """
+        # Recompute the aliases, because new items can have introduced new tokens.
+        self._aliases = {}
         keys = [question.key for question in questions]
         stored = self._find(keys)
         targets = {
@@ -108,7 +113,7 @@ class AnswerLookup:
         return found
 
     def _list_other_digests(self, question: Question) -> Iterator[bytes]:
-        """Yield the further digests under which an item can have an answer."""
+        """Yield the alternative digests under which an item's result may have been cached."""
         yield from map(self._digester.digest, list_other_forms(question.values))
         if not (self._digester.with_code and question.values):
             return
@@ -122,7 +127,7 @@ class AnswerLookup:
                 yield digest
 
     def _follow_other_links(self, key: AnswerKey, link: StoredAnswer) -> FoundAnswer | None:
-        """Try the further links of an item, after one that has led to no answer."""
+        """Try an item's remaining links, after ``link`` has led to no usable result."""
         tried = {link.pickled}
         while len(key.rejected) < REJECTED_MAX:
             key = replace(key, rejected=(*key.rejected, link.id))
@@ -142,7 +147,8 @@ class AnswerLookup:
             keys = keys[len(stored) :]
 
     def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundAnswer | None:
-        """Unpickle an answer. If that fails, or a secret in it was replaced, try the next one."""
+        """Unpickle a cached result. If that fails or a secret in it has changed, try the next
+        one."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
             if (aliases := self._aliases.get(stored.tokens)) is None:
                 current = *self._tokens, *self._digester.tokens

@@ -1,12 +1,12 @@
-"""Calls a user's function for records, on the event loop, until each has an outcome.
+"""Calls a user's function on the event loop, with retries, until each record has an outcome.
 
     admitted ──▶ waiting for the rate ──▶ in flight ──▶ an outcome
                         ▲                     │
                         └─── backing off ◀────┘
 
-A record counts against the allowance until it has an outcome. So if a service fails, its records
-wait, and no further ones are begun. While it is busy, calls also wait for the pace of their step
-(``scheduling/jobs/call_rate.py``).
+A record counts against the attempt's quota until it has an outcome. So while a service is failing,
+the admitted records wait and no new records start. While a service is throttling, calls are also
+limited to their step's adaptive rate (``scheduling/jobs/call_rate.py``).
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ from map_reduce.util.job_local import is_in_script
 from map_reduce.util.retry_after import is_throttled
 
 RECORDS_PER_ROUND = 100
-"""After this many admissions, the calls get their turn on the event loop."""
+"""Maximum number of records to admit before yielding to the event loop, so that calls can run."""
 
 
 class CallRunner:
-    """Makes the calls of one attempt. A subclass decides which records are admitted, and takes
-    their outcomes. Only :meth:`status` is for other threads."""
+    """Base class that runs the calls of one attempt.
+
+    A subclass decides which records are admitted, and receives their outcomes. Only :meth:`status`
+    may be called from other threads.
+    """
 
     def __init__(
         self,
@@ -63,7 +66,8 @@ class CallRunner:
         self._failures = Failures()
         self._refused = 0
         self._refused_retries = 0
-        self._paced = PacedQueue(random.SystemRandom().random())  # users seed the shared generator
+        # Use a private generator, because users seed the global one.
+        self._paced = PacedQueue(random.SystemRandom().random())
         self._paced_s = time.monotonic()
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
@@ -89,24 +93,24 @@ class CallRunner:
         )
 
     def wake(self) -> None:
-        """Look again whether a record can be admitted."""
+        """Wake the admission loop, so that it checks whether a record can be admitted."""
         self._changed.set()
 
     def end(self) -> None:
-        """Begin no further call."""
+        """Stop starting new calls."""
         self._is_ending = True
         self.wake()
 
     def _count_admissible(self) -> int:
-        """How many further records it would admit if its allowance permitted that."""
+        """Return the number of additional records that could be admitted with a larger quota."""
         raise NotImplementedError
 
     def _deliver(self, call: RecordCall) -> None:
-        """Take a record that has its outcome."""
+        """Handle a record whose calls have finished."""
         raise NotImplementedError
 
     def _fail(self, error: BaseException) -> None:
-        """Take an error after which the calls cannot go on."""
+        """Handle an error that prevents any further calls."""
         raise NotImplementedError
 
     @property
@@ -114,15 +118,18 @@ class CallRunner:
         return len(self._admitted) < min(self._allowance[0].calls, self._calls_max)
 
     async def _await_change(self, timeout_s: float = CHECK_S) -> None:
-        """Let the calls run until :meth:`wake` is called, or for at most this time."""
+        """Let the calls run until :meth:`wake` is called or ``timeout_s`` has passed."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + timeout_s
-        if self._timer is None or due_s < self._timer.when():  # quick calls share one timer
+        # Reuse the pending timer if it fires early enough, so that fast calls share one timer.
+        if self._timer is None or due_s < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = loop.call_at(due_s, self._end_wait)
         if self._changed.is_set():
-            await asyncio.sleep(0)  # an event that is set would let no other task run
+            # Yield explicitly, because waiting for an event that is already set does not let other
+            # tasks run.
+            await asyncio.sleep(0)
         await self._changed.wait()
         self._changed.clear()
         now_s = time.monotonic()
@@ -154,13 +161,13 @@ class CallRunner:
             self.wake()
 
     async def _complete(self, call: RecordCall) -> bool:
-        """Give a record its outcome. Returns False if the calls end before that."""
+        """Run a record's calls until it has an outcome. Return False if the runner stops first."""
         return await self._call(call, lambda _: False)
 
     async def _call(
         self, call: RecordCall, needs_no_retry: Callable[[BaseException], bool]
     ) -> bool:
-        """Call the function, with retries. Returns as :meth:`_complete`."""
+        """Call the user's function, with retries. Return False if the runner stops first."""
         managed = self._managed
         arguments = tuple(call.item) if managed.spreads else (call.item,)
         collect_printed(call.printed)
@@ -205,14 +212,14 @@ class CallRunner:
             self._waiting -= 1
 
     def _usable_allowance(self) -> tuple[Allowance, float]:
-        """Return the allowance and its time. If its total is used up, it permits no call."""
+        """Return the quota and the time it was received. An exhausted quota has a rate of zero."""
         allowance, arrived_s = self._allowance
         if allowance.total is not None and self._started >= allowance.total:
             return Allowance(rate_per_s=0.0), arrived_s
         return allowance, arrived_s
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
-        """Return how long to wait before the next call; None if there is none."""
+        """Return the delay before the next retry, or None if the call should not be retried."""
         retry = self._managed.retry
         if retry is None or failures >= retry.attempts or is_about_the_job(error):
             return None

@@ -1,7 +1,7 @@
-"""Makes the calls of one map attempt, on the event loop (``caller.py``).
+"""Schedules the calls of one map attempt on the event loop (see also ``caller.py``).
 
-If the attempt is preempted, no further record is admitted ahead of the map loop. When that has
-caught up, the rest is given back as in any attempt (``work_stealing.py``).
+If the attempt is preempted, no more records are admitted ahead of the map loop. Once the loop has
+caught up, the remaining records are released as in any attempt (``execution/work_stealing.py``).
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from map_reduce.messages.tally import Failures
 JOURNAL_BYTES_MAX = 16 << 20
 
 SETTLE_S_MAX = 2.0
-"""How long an attempt that fails waits for its other calls, so that their results are kept."""
+"""Maximum time that a failing attempt waits for its calls in flight, to save their results."""
 
 
 class DispatchRules(NamedTuple):
-    """The settings of a dispatcher.
+    """The settings of a :class:`Dispatcher`.
 
     Attributes:
-        records: how many records it has, as far as is known at its start.
-        journal_s: the time between two journals.
-        stops_at_error: whether a failed record fails the job, so that no later one is needed.
+        records: the attempt's number of records, as far as it is known at the start.
+        journal_s: the interval at which the journal is passed to the node.
+        stops_at_error: whether a failed record fails the job, which makes later calls unnecessary.
     """
 
     allowance: Allowance
@@ -51,7 +51,7 @@ class DispatchRules(NamedTuple):
 
 
 class Dispatcher(CallRunner):
-    """Admits the records of a split in their order, and journals their outcomes."""
+    """Admits the records of a split in order, runs their calls, and journals the outcomes."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Dispatcher(CallRunner):
         self._is_admitting = True
 
     def end(self) -> None:
-        """Begin no further call, and let :meth:`run` return."""
+        """Stop starting new calls, and make :meth:`run` return."""
         self._is_admitting = False
         super().end()
 
@@ -86,11 +86,11 @@ class Dispatcher(CallRunner):
     async def run(
         self, groups: RecordGroups, thread: Executor, needs_call: Callable[[RecordCall], bool]
     ) -> None:
-        """Work until :meth:`end` is called.
+        """Admit records and run their calls until :meth:`end` is called.
 
         Args:
-            thread: advances ``groups``.
-            needs_call: is asked once for each record, when it is admitted.
+            thread: the executor in which ``groups`` is advanced.
+            needs_call: called once for each record when it is admitted.
 
         Raises:
             MapReduceError, OSError: the records cannot be read, or a journal cannot be written.
@@ -100,7 +100,9 @@ class Dispatcher(CallRunner):
         try:
             while not self._is_ending:
                 if self._tracker.is_stopped and isinstance(self._invoker, ScriptInvoker):
-                    raise JobCancelledError("the attempt was stopped")  # nobody kills the script
+                    # An inline attempt has no process that could be killed, so it has to stop
+                    # itself.
+                    raise JobCancelledError("the attempt was stopped")
                 self._allowance = self._tracker.allowance or self._allowance
                 self._follow_preemption(records.peek())
                 for _ in range(RECORDS_PER_ROUND):
@@ -125,7 +127,8 @@ class Dispatcher(CallRunner):
             self._journal.flush()
 
     def _follow_preemption(self, upcoming: RecordCall | None) -> None:
-        """Stop admitting records ahead of the map loop, or begin that again."""
+        """Stop admitting records ahead of the map loop while the attempt is preempted, or
+        resume."""
         if upcoming is None:
             return
         buffer = self._buffer
@@ -139,7 +142,8 @@ class Dispatcher(CallRunner):
     def _can_admit(self, call: RecordCall) -> bool:
         if not self._is_admitting:
             return False
-        if call.is_restored:  # it needs no share, and can run ahead even if calls cannot
+        # A restored outcome uses no quota, so it can be admitted early even if calls cannot.
+        if call.is_restored:
             return not self._buffer.is_closed or self._buffer.has_room_for(call.number)
         return self._has_share and self._buffer.has_room_for(call.number)
 
@@ -183,7 +187,7 @@ class Dispatcher(CallRunner):
             self._is_admitting = False
         self._finished += call.length
         if failed := call.count_failed():
-            # The map loop describes the bad items of a batch that has good ones.
+            # If only some items of a batch have failed, the map loop describes their errors.
             first = "" if call.error is None else self._failures.first or call.describe_error()
             self._failures += Failures(failed, first)
         self._buffer.put(call)

@@ -1,4 +1,4 @@
-"""Defines the stand-in for a user's function whose calls the library manages."""
+"""Defines the proxy for a user's function whose calls are scheduled by the library."""
 
 from __future__ import annotations
 
@@ -14,39 +14,38 @@ if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
 
 ITEMS, MISSING_ITEMS = "items of the estimate", "missing items of the estimate"
-"""The counters of a dry stage."""
+"""Names of the counters in which a dry run counts all items, and the items that need a call."""
 
 
 class NotCalled(NamedTuple):
-    """The result of a record in a dry stage, if the function would be called with ``item``."""
+    """Placeholder result in a dry run, for a record whose ``item`` would need a call."""
 
     item: Any
 
 
 class FailedItem(NamedTuple):
-    """Stands among the results of a batch for an item that has none
-    (``execution/skipping/batch_search.py``)."""
+    """Placeholder for a failed item among a batch's results (see ``skipping/batch_search.py``)."""
 
     error: BaseException
 
 
 class ManagedFunction:
-    """Takes the place of the user's function at the beginning of a task's map function.
+    """A proxy that replaces the user's function at the start of a task's map function.
 
-    The real calls run ahead of the map loop, one for each record of the split. When the loop
-    reaches a record, this returns the result of its call or raises its error. So everything that
-    follows sees a sequential run.
+    The real calls, one for each record of the split, run ahead of the map loop. When the loop
+    reaches a record, the proxy returns the result of that record's call or raises its error. So all
+    later steps see a sequential run.
 
     Args:
         spreads: whether each record is a tuple of the function's arguments.
         per_item: whether each record is a batch, with one result for each of its items.
-        fails_whole: whether such a batch is skipped as a whole if one of its items is bad.
-        has_version: whether its step has a version.
-        dedupes: whether equal items are meant to share an answer.
+        fails_whole: whether such a batch is skipped entirely if one of its items is bad.
+        has_version: whether the function's step has a version.
+        dedupes: whether equal items are meant to share a call result.
         seeder: seeds the calls, if the job has a seed.
-        stand_in: if given, no call is made, and this returns the results that are not stored.
-        is_dry: whether no call is made.
-        pick: returns the part of a record that the function gets.
+        stand_in: if given, the function is never called, and this supplies the uncached results.
+        is_dry: whether this is a dry run, which only counts the calls that would be needed.
+        pick: extracts the function's argument from a record.
     """
 
     def __init__(
@@ -75,7 +74,8 @@ class ManagedFunction:
         self.stand_in = stand_in
         self.is_dry = is_dry
         self.pick = pick
-        self.take_result: Callable[[], Any] | None = None  # set while an attempt runs
+        # This callback is set while an attempt runs.
+        self.take_result: Callable[[], Any] | None = None
         self.skip_item: Callable[[list[Any], BaseException], bool] = lambda *_: False
 
     def __call__(self, record: Any) -> Any:
@@ -84,13 +84,13 @@ class ManagedFunction:
             raise FunctionError("a result was removed from the cache during estimate(); try again")
         if self.per_item:
             for item, own in zip(record, result, strict=True):
-                # As a batch of its own, the item can be replayed.
+                # Wrap the item in its own batch, so that the call can be replayed.
                 if type(own) is FailedItem and not self.skip_item([item], own.error):
                     raise own.error
         return result
 
     def needs_call(self, is_batch: bool, record: Any) -> bool:
-        """Count the items of a record of a dry stage, and say whether it needs a call."""
+        """Count a record's items in a dry run, and return whether the record needs a call."""
         assert self.take_result is not None
         counter(ITEMS).add(len(without_place(record)) if is_batch else 1)
         if type(result := self.take_result()) is not NotCalled:

@@ -1,8 +1,8 @@
-"""Makes calls with limits in the script, where the thread that runs the attempt has to make them.
+"""Runs calls with call limits in inline mode, where they must run in the attempt's own thread.
 
-The event loop still decides when a call begins and whether it is repeated. But it hands each call
-to the attempt's thread, which is waiting for the outcome anyway. No event loop runs in that thread
-during a plain call, so the function can do all that it can do in a ``for`` loop.
+The event loop still decides when a call starts and whether it is retried. However, it passes each
+call to the attempt's thread, which is waiting for the outcome anyway. No event loop runs in that
+thread during a synchronous call, so the function can do anything that it could in a ``for`` loop.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.job_local import JobLocal
 
 _caller = JobLocal(BlockingCaller, BlockingCaller.close)
-"""All ``async def`` functions of a job share an event loop, as they do in a worker."""
+"""The job's caller, through which its ``async def`` functions share an event loop as in a worker.
+"""
 
 
 class _RealTimeLoop(asyncio.SelectorEventLoop):
-    """Its waits end even if a test has frozen ``time.monotonic``."""
+    """An event loop whose timers fire even if a test has frozen ``time.monotonic``."""
 
     def time(self) -> float:
         return unpatched_monotonic()
@@ -36,7 +37,7 @@ class _RealTimeLoop(asyncio.SelectorEventLoop):
 
 @contextmanager
 def temporary_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an event loop in another thread, and leave nothing of it behind."""
+    """Run an event loop in a background thread, and shut both down after the ``with`` block."""
     with closing(_RealTimeLoop()) as loop:
         thread = threading.Thread(target=_run, args=(loop,), name="map-reduce-calls", daemon=True)
         thread.start()
@@ -56,10 +57,10 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class ScriptInvoker:
-    """Takes the place of an ``Invoker``. Its calls have no time limit.
+    """Replaces the ``Invoker`` in inline mode. Its calls have no timeout.
 
     Args:
-        hand_over: lets the attempt's thread run a function.
+        hand_over: schedules a function to run in the attempt's thread.
     """
 
     def __init__(self, hand_over: Callable[[Callable[[], None]], object]) -> None:
@@ -75,14 +76,15 @@ class ScriptInvoker:
         return await asyncio.wrap_future(outcome)
 
     def take_called_s(self) -> float:
-        """The script has only one lane, so the time of its calls decides nothing."""
+        """Return zero. Inline mode has only one call stream, so call durations affect no
+        decision."""
         return 0.0
 
 
 def _make_call(
     call: Callable[[], Any], of_call: contextvars.Context, outcome: Future[ResultOrError]
 ) -> None:
-    """Call with the script's context variables, and with the counters and origin of this call."""
+    """Run a call with the script's context variables, plus the call's own counters and origin."""
     if not outcome.set_running_or_notify_cancel():
         return
     context = contextvars.copy_context()

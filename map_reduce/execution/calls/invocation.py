@@ -1,4 +1,4 @@
-"""Makes one call of a user's function within its time limit: in a thread, or on the event loop."""
+"""Runs a single call of a user's function with a timeout, in a thread or on the event loop."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from map_reduce.execution.shuffle.serialization import read_iterator
 from map_reduce.util.record_clock import using_clock_pause
 
 ResultOrError = tuple[Any, BaseException | None]
-"""What a call has returned, or raised."""
+"""The outcome of a call: ``(result, None)`` if it returned, or ``(None, error)`` if it raised."""
 
 _Outcome = asyncio.Future[ResultOrError]
 
 CHECK_S_MIN, CHECK_S_MAX = 0.005, 10.0
-"""The bounds of the time until the clocks of running calls are checked."""
+"""Minimum and maximum delay before running calls are checked for timeouts."""
 
 _loop_lock = threading.Lock()
 
 
 class CallTimeoutError(TaskTimeoutError, TimeoutError):
-    """A call has exceeded the time limit for a record. ``Retry(on=OSError)`` covers it."""
+    """Raised when a call exceeds the timeout for a record. ``Retry(on=OSError)`` retries it."""
 
 
 def get_event_loop() -> asyncio.AbstractEventLoop:
-    """Return the event loop of this process's calls, which runs in a thread of its own."""
+    """Return the event loop for this process's calls, which runs in a dedicated thread."""
     with _loop_lock:
         return _start_event_loop()
 
@@ -49,13 +49,14 @@ def _start_event_loop() -> asyncio.AbstractEventLoop:
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
     while True:
-        # From a task, these two also end the loop. Whoever awaits that task still gets them.
+        # If a task raises one of these exceptions, asyncio also stops the loop, so restart it. Any
+        # code that awaits the task still receives the exception.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
 
 
 class _CallClock:
-    """Measures the time of a call, without its waits for the set-up of its worker."""
+    """Measures the duration of a call, excluding the time that it waits for its worker's set-up."""
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
@@ -79,8 +80,10 @@ class _CallClock:
 
 
 class _RunningCalls:
-    """Gives each call a future for its outcome, which is an error if its time is over first. All
-    calls share one timer, since one for each would cost more than a quick call."""
+    """Tracks a future for each running call, and completes it with an error if the call times out.
+
+    All calls share one timer, because a timer per call would cost more than a fast call itself.
+    """
 
     def __init__(self) -> None:
         self._clocks: dict[_Outcome, _CallClock] = {}
@@ -93,7 +96,7 @@ class _RunningCalls:
         return outcome
 
     def conclude(self, outcome: _Outcome, returned: ResultOrError) -> None:
-        """Take what a call has returned or raised, unless it was given up."""
+        """Set the outcome of a call, unless the call has already timed out or been cancelled."""
         self._clocks.pop(outcome, None)
         if not outcome.done():
             outcome.set_result(returned)
@@ -120,11 +123,11 @@ class _RunningCalls:
 
 
 class Invoker:
-    """Calls functions for one worker.
+    """Runs a worker's calls of the user's function, in a thread pool or on the event loop.
 
     Args:
-        is_serial: whether all calls come one after another. They then get the same thread, since
-            some objects belong to the thread that has made them.
+        is_serial: whether calls never overlap. They then all run in the same thread, because some
+            objects can be used only by the thread that created them.
     """
 
     def __init__(self, *, is_serial: bool) -> None:
@@ -132,16 +135,17 @@ class Invoker:
         self._threads_max = 1 if is_serial else CONCURRENCY_MAX
         self._threads = ThreadPoolExecutor(self._threads_max, "call")
         self._running = _RunningCalls()
-        self._returned: deque[tuple[_Outcome, ResultOrError]] = deque()  # by threads
+        # The outcomes that the threads have produced and the event loop has not yet collected.
+        self._returned: deque[tuple[_Outcome, ResultOrError]] = deque()
         self._has_woken_loop = False
-        self._function: object = None  # of the latest call
+        # The most recently called function, and whether it is asynchronous.
+        self._function: object = None
         self._is_async = False
 
     async def call(
         self, function: Callable[..., Any], arguments: tuple[Any, ...], timeout_s: float
     ) -> ResultOrError:
-        """Call a function in a copy of the current context. Iterators in place of its result
-        become lists."""
+        """Call a function in a copy of the current context. An iterator result becomes a list."""
         if function is not self._function:
             self._function, self._is_async = function, is_async(function)
         clock = _CallClock(timeout_s)
@@ -152,10 +156,12 @@ class Invoker:
             try:
                 run = contextvars.copy_context().run
                 self._threads.submit(run, self._call_in_thread, function, arguments, outcome)
-            except RuntimeError as error:  # no further thread can be started
+            except RuntimeError as error:
+                # The process cannot start another thread.
                 self._running.conclude(outcome, (None, error))
             result, _ = returned = await outcome
-            if clock.is_over:  # nothing can stop a thread, so later calls need others
+            # A thread that has timed out cannot be stopped, so later calls need a new pool.
+            if clock.is_over:
                 self._threads.shutdown(wait=False)
                 self._threads = ThreadPoolExecutor(self._threads_max, "call")
             if inspect.isawaitable(result) or inspect.isasyncgen(result):
@@ -165,15 +171,17 @@ class Invoker:
     def _call_in_thread(
         self, function: Callable[..., Any], arguments: tuple[Any, ...], outcome: _Outcome
     ) -> None:
-        if outcome.done():  # it was given up while it waited for this thread
+        # The call timed out or was cancelled while it was waiting for this thread.
+        if outcome.done():
             return
         began_s = time.perf_counter()
         try:
             self._returned.append((outcome, (read_iterator(function(*arguments)), None)))
-        except BaseException as error:  # noqa: BLE001  it is the outcome of the record
+        except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
             self._returned.append((outcome, (None, error)))
         self._count_time(began_s)
-        if not self._has_woken_loop:  # calls that end together share one wake-up
+        # Calls that finish at about the same time share one wake-up of the event loop.
+        if not self._has_woken_loop:
             self._has_woken_loop = True
             outcome.get_loop().call_soon_threadsafe(self._take_returned)
 
@@ -182,7 +190,7 @@ class Invoker:
         self._called_s += took_s
 
     def take_called_s(self) -> float:
-        """Return about how long the calls took that have ended since this was last asked."""
+        """Return the approximate total duration of the calls that finished since the last query."""
         called_s = self._called_s
         self._called_s -= called_s
         return called_s
@@ -193,7 +201,7 @@ class Invoker:
             self._running.conclude(*self._returned.popleft())
 
     async def _await_in_task(self, begin: Callable[[], Any], clock: _CallClock) -> ResultOrError:
-        """Await what ``begin`` returns in a task of its own, since it can ignore a cancellation."""
+        """Await the result of ``begin`` in a separate task, because it can ignore cancellation."""
         outcome = self._running.begin(clock)
         task = asyncio.ensure_future(self._conclude_awaited(begin, outcome))
         try:
@@ -210,6 +218,6 @@ class Invoker:
             if inspect.isasyncgen(result):
                 result = [item async for item in result]
             self._running.conclude(outcome, (read_iterator(result), None))
-        except BaseException as error:  # noqa: BLE001  it is the outcome of the record
+        except BaseException as error:  # noqa: BLE001  any error becomes the record's outcome
             self._running.conclude(outcome, (None, error))
         self._count_time(began_s)

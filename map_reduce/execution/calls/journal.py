@@ -1,7 +1,7 @@
-"""Writes the outcomes of calls to files, and finds them there again.
+"""Writes the outcomes of calls to journal files, and looks them up in later attempts.
 
-A repeated attempt finds an outcome by the number of its record. The node also copies successful
-calls into the cache, where a later run finds them (``cached_results.py``).
+A retried attempt finds an outcome by its record's number. The node also copies the results of
+successful calls into the cache, where later runs find them (``cached_results.py``).
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ _LENGTH_BYTES = 8
 
 
 class JournalRow(msgspec.Struct, frozen=True, array_like=True):
-    """The outcome of a record's calls. The order of these fields is a format.
+    """The outcome of a record's calls. The field order is part of the stored format.
 
     Attributes:
-        digest: of the record; b"" if the job has no cache.
-        origin: a digest of where the record comes from.
-        pickled: the function's result, or its exception if it ``has_failed``. Secrets in it
+        digest: the record's digest, or b"" if the job has no cache.
+        origin: the digest of the record's origin.
+        pickled: the function's result, or its exception if ``has_failed`` is set. Any secrets in it
             are concealed (``util/secret_values.py``).
-        answer_id: tells this outcome from all others (``shared_results.py``). Earlier releases have
-            stored none, so their rows get one when they are read.
+        answer_id: the unique id of this call result (``shared_results.py``). Earlier releases
+            stored no id, so their rows are assigned one when they are read.
     """
 
     number: int
@@ -50,7 +50,7 @@ class JournalRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 def make_answer_id(unique: bytes) -> int:
-    """Return the id of an answer, from bytes that no other answer has."""
+    """Derive the 63-bit id of a call result from bytes that are unique to that result."""
     return int.from_bytes(digest_of(unique)[:8], "big") >> 1
 
 
@@ -60,13 +60,14 @@ class _JournalFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JournalWriter:
-    """Collects rows, and hands them to the node as files. Safe to use from many threads.
+    """Collects journal rows, and passes them to the node as files. This class is thread-safe.
 
-    Until then they are also in the *open* journal, a file that grows with each row. The node takes
-    that if the process is stopped or dies. It has frames: the tokens, and then each row.
+    Each row is also appended immediately to the *open* journal, a file that the node recovers if
+    the process is stopped or dies. That file consists of length-prefixed frames: first the tokens,
+    and then one frame per row.
 
     Args:
-        hand_over: takes the name of a file, and the file.
+        hand_over: receives the name and the path of each finished journal.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class JournalWriter:
                 self._open.flush()
 
     def flush(self) -> None:
-        """Hand over the rows that have come since the last call. Raises OSError."""
+        """Pass the rows that were added since the last flush to the node. Raises OSError."""
         with self._lock:
             rows = self._rows
             self._rows = []
@@ -113,7 +114,7 @@ class JournalWriter:
 
 
 def close_journal(path: Path) -> str:
-    """Turn an open journal into a usual one. Returns its name; "" if it has no whole row.
+    """Convert an open journal into a regular one. Return its name, or "" if it has no complete row.
 
     Raises:
         OSError, msgspec.DecodeError: the file cannot be read or written.
@@ -121,20 +122,21 @@ def close_journal(path: Path) -> str:
     tokens, rows = read_open_journal(path)
     if not rows:
         return ""
-    # A process that cleans up can still write to it. On Windows, it would also keep the name.
+    # Move the old file away first, because an exiting process can still write to it. On Windows,
+    # that process would also keep the name in use.
     replace_file(path, written := path.with_name(f"{path.name}.{os.urandom(4).hex()}"))
     discard_file(written)
     return _write(path, _JournalFile(tokens, rows))
 
 
 def read_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
-    """Return the tokens and the rows of a journal. Raises as :func:`close_journal`."""
+    """Return a journal's tokens and rows. Raises OSError or msgspec.DecodeError."""
     journal = msgpack_decoder(_JournalFile).decode(path.read_bytes())
     return journal.tokens, journal.rows
 
 
 def read_open_journal(path: Path) -> tuple[ObjectTokens, list[JournalRow]]:
-    """Return the tokens and the whole rows of an open journal. Raises as :func:`close_journal`."""
+    """Return an open journal's tokens and complete rows. Raises OSError or msgspec.DecodeError."""
     data = memoryview(path.read_bytes())
     frames = []
     while (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")) <= len(data):
@@ -152,20 +154,20 @@ def _frame(value: object) -> bytes:
 
 
 def _write(path: Path, journal: _JournalFile) -> str:
-    """Write a journal, and return a new name for it."""
+    """Write a journal to ``path``, and return a unique name for it."""
     path.write_bytes(msgspec.msgpack.encode(journal))
     numbers = [row.number for row in journal.rows]
     return journal_name(min(numbers), max(numbers) + 1, os.urandom(8).hex())
 
 
 class JournalIndex:
-    """The journals of earlier attempts, in a temporary database, as they need not fit in memory.
+    """Indexes the journals of earlier attempts in a temporary database, as they can exceed memory.
 
     Args:
-        paths: the journals. One that cannot be read is left out.
+        paths: the journal files. Unreadable files are ignored.
 
     Raises:
-        OSError: there is no room for the database.
+        OSError: there is not enough space for the database.
         ConfigError: Python was built without SQLite.
     """
 
@@ -191,7 +193,8 @@ class JournalIndex:
         return self._select("number = ?", (number, 0))
 
     def find_item(self, key: AnswerKey) -> JournalRow | None:
-        """Return a successful call for an item of a batch, which has no number of its own."""
+        """Return a successful outcome for a batch's item, by digest since it has no record
+        number."""
         own = self._select(
             "is_reusable AND digest = ? AND origin = ?", (key.digest, key.origin, key.occurrence)
         )
@@ -209,7 +212,8 @@ class JournalIndex:
 def _read(path: Path) -> Iterable[tuple[object, ...]]:
     try:
         _, rows = read_journal(path)
-    except (OSError, *NOT_DECODABLE):  # its records are called again
+    except (OSError, *NOT_DECODABLE):
+        # The records of an unreadable journal are simply called again.
         return
     for index, row in enumerate(sorted(rows, key=lambda row: row.number)):
         is_free = not (row.has_failed or row.needs_origin)
@@ -218,6 +222,7 @@ def _read(path: Path) -> Iterable[tuple[object, ...]]:
             encoded = msgspec.msgpack.encode(
                 msgspec.structs.replace(row, pickled=reveal(row.pickled), answer_id=answer_id)
             )
-        except ConfigError:  # its key was replaced since; another row can have the new one
+        except ConfigError:
+            # A secret in the row has changed since. Another row may have the current secret.
             continue
         yield row.number, row.digest, row.origin, not row.has_failed, is_free, encoded

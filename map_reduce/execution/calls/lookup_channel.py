@@ -1,7 +1,7 @@
-"""Carries a worker's lookups of stored answers to its node, and the answers back.
+"""Sends a worker's lookups of cached call results to its node, and carries the replies back.
 
-Requests and replies are encoded here, and a reply travels in parts. So the thread that supervises
-the worker only copies bytes, and an answer can be longer than a frame.
+Requests and replies are encoded here, and a reply is sent in chunks. So the thread that supervises
+the worker only copies bytes, and a result can be larger than a frame.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ PART_BYTES_MAX = 4 << 20
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
-    """Many answers have the same tokens, so each has only the index of its own in ``tokens``."""
+    """The reply to a lookup. Many results share their tokens, so each has an index into
+    ``tokens``."""
 
     answers: list[tuple[StoredAnswer, int] | None]
     tokens: list[ObjectTokens]
@@ -31,11 +32,12 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
 
 
 def build_reply(find: FindAnswers, request: bytes) -> list[bytes]:
-    """Answer the request of a worker. Returns the parts of the reply; the last is empty."""
+    """Handle a worker's lookup request, and return the reply in chunks. The last chunk is empty."""
     try:
         keys = msgpack_decoder(list[AnswerKey]).decode(request)
         data = msgspec.msgpack.encode(_share_tokens(find(keys)))
-    except Exception as error:  # the worker waits for a reply, whatever has happened
+    except Exception as error:
+        # The worker is blocked until it gets a reply, so report every error to it.
         if not isinstance(error, MapReduceError | OSError):
             log.exception("stored answers could not be read")
         data = msgspec.msgpack.encode(_Reply([], [], ascii(error)))
@@ -52,14 +54,14 @@ def _share_tokens(answers: list[StoredAnswer | None]) -> _Reply:
 
 
 class AnswerChannel:
-    """The worker's end, for one attempt. One thread at a time can call :meth:`find`."""
+    """The worker's end of an attempt's lookup channel. Calls of :meth:`find` must not overlap."""
 
     def __init__(self, tracker: ProgressTracker) -> None:
         self._tracker = tracker
         self._is_closed = False
 
     def find(self, keys: Sequence[AnswerKey]) -> list[StoredAnswer | None]:
-        """Ask the node and wait for its reply; see ``FindAnswers``.
+        """Request cached results from the node, and wait for its reply. See ``FindAnswers``.
 
         Raises:
             OSError: the node cannot read the cache.
@@ -77,6 +79,6 @@ class AnswerChannel:
         return [one and replace(one[0], tokens=reply.tokens[one[1]]) for one in reply.answers]
 
     def close(self) -> None:
-        """End the wait for a reply, from another thread."""
+        """Close the channel, and wake any other thread that is waiting for a reply."""
         self._is_closed = True
         self._tracker.reply_parts.put(b"")

@@ -1,4 +1,4 @@
-"""Tells the errors of a service that is down from those of a single record."""
+"""Distinguishes the errors of a service outage from the errors of a single record."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _ABOUT_THE_RECORD = (400, 404, 410, 413, 422)
 
 
 def looks_like_outage(error: BaseException, retry: Retry | None) -> bool:
-    """Whether other records would probably fail in the same way."""
+    """Return whether other records would probably fail with the same error."""
     if (status := read_http_status(error)) is not None:
         return status not in _ABOUT_THE_RECORD
     return isinstance(error, OSError) or (retry is not None and retry.covers(error))

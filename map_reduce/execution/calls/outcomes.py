@@ -1,4 +1,4 @@
-"""Defines a record on its way through its calls, and converts its outcome for the journal."""
+"""Defines the state of a record's calls, and converts their outcome to and from journal rows."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 OVERHEAD_BYTES = 500
-"""About the memory of an outcome, besides its result."""
+"""Approximate memory used by a call's outcome, excluding the result itself."""
 
 
 @dataclass(eq=False)
 class RecordCall:
-    """A record, and the outcome of its calls.
+    """A record, together with the outcome of calling the user's function for it.
 
     Attributes:
-        number: its position in the split.
-        digest: of the record, if the job has a cache.
-        needs_origin: whether the function has asked for the record's origin.
-        is_cached: whether the outcome is from an earlier run.
-        is_restored: whether it is from an earlier run or attempt, so that no call is needed.
-        answer_id: that of its row in a journal; 0 if it has none.
-        seed: decides its random numbers, if the job has a seed.
-        set_seeds: seeds the generators for it, if no other call runs beside it.
-        length: the number of its items, if it is a batch.
+        number: the record's position in the split.
+        digest: the record's digest, if the job has a cache.
+        needs_origin: whether the function has queried the record's origin.
+        is_cached: whether the outcome comes from an earlier run.
+        is_restored: whether the outcome comes from an earlier run or attempt, so no call is needed.
+        answer_id: the id of the outcome's journal row, or 0 if it has no row.
+        seed: determines the call's random numbers, if the job has a seed.
+        set_seeds: seeds the generators for the call. It is set only if calls do not overlap.
+        length: the number of items, if the record is a batch.
     """
 
     number: int
@@ -78,36 +78,36 @@ class RecordCall:
         return self.origin
 
     def leave_uncalled(self, result: Any) -> None:
-        """Take a result that is no answer of the function, so no journal may keep it."""
+        """Set a substitute result, which is never journaled because the function was not called."""
         self.result = result
         self.is_restored = True
 
     def conclude(self, result: Any, error: BaseException | None) -> None:
-        """Take what a call has returned or raised."""
+        """Set the outcome to the result or the error of a call."""
         self.result = result
         self.error = error
 
     def count_failed(self) -> int:
-        """Return how many of its items have no result."""
+        """Return the number of the record's items that have failed."""
         return 0 if self.error is None else self.length
 
     def count_cached(self) -> int:
-        """Return how many of its items have their results from an earlier run."""
+        """Return the number of the record's items whose results come from the cache."""
         return self.length if self.is_cached else 0
 
     def describe_error(self) -> str:
-        """Return its error and its item in one line, without secrets."""
-        # A __repr__ of the user could change the item, which a retry still needs.
+        """Return a one-line description of the call's error and item, with secrets redacted."""
+        # Do not call a user's __repr__, which could mutate an item that a retry still needs.
         item = shown(self.item, RECORD_CHARACTERS_MAX, calls_repr=False)
         error = format_error(self.error)
         return BadRecord("", sanitize_text(item), sanitize_text(error)).line
 
     def list_answer_ids(self) -> list[int]:
-        """Return the ids of the stored answers that its result consists of."""
+        """Return the ids of the stored call results that make up this record's result."""
         return [self.answer_id] if self.answer_id else []
 
     def to_rows(self) -> list[JournalRow]:
-        """Return the outcome for the journal, if it is new and final, and pickles."""
+        """Return journal rows for the outcome, or [] unless it is new, final and picklable."""
         if self.is_restored:
             return []
         if self.error is None:
@@ -125,7 +125,7 @@ class RecordCall:
         return [JournalRow(*identity, *outcome, self.answer_id)]
 
     def restore(self, row: JournalRow) -> bool:
-        """Take the outcome from a journal. Returns False if it does not unpickle."""
+        """Restore the outcome from a journal row. Return False if it cannot be unpickled."""
         try:
             outcome = pickle.loads(row.pickled)
         except Exception as error:  # noqa: BLE001  user classes can raise anything
@@ -136,12 +136,12 @@ class RecordCall:
         self.is_restored = True
         self.needs_origin, self.answer_id = row.needs_origin, row.answer_id
         self.size_bytes += len(row.pickled)
-        # The node leaves out the lines that an earlier attempt has shown.
+        # The node filters out the lines that an earlier attempt has already printed.
         self.printed = [(name, text.decode(errors="surrogatepass")) for name, text in row.printed]
         return True
 
     def take_answer(self, found: FoundAnswer) -> None:
-        """Take the outcome from the cache."""
+        """Set the outcome to a result that was found in the cache."""
         self.result, stored = found.result, found.stored
         self.counters = stored.counters
         self.is_cached = True
@@ -155,7 +155,7 @@ def digest_origin(origin: Origin) -> bytes:
 
 
 def _pickle_result(result: Any) -> bytes:
-    """Return b"" for a result that does not pickle. A later step can still make one that does."""
+    """Pickle a result, or return b"" if that fails. A later step may still make it picklable."""
     try:
         return dumps(result)
     except Exception as error:  # noqa: BLE001  user classes can raise anything
@@ -164,7 +164,8 @@ def _pickle_result(result: Any) -> bytes:
 
 
 def is_about_the_job(error: BaseException) -> bool:
-    """Whether no further call can help, and the record is not at fault."""
+    """Return whether an error affects the whole job, so that neither a retry nor a skip can
+    help."""
     if (
         not isinstance(error, Exception)
         or classify(error) is Fault.NODE
@@ -176,6 +177,8 @@ def is_about_the_job(error: BaseException) -> bool:
 
 
 def is_final(error: BaseException) -> bool:
-    """Whether an error that outlasts its retries is the record's outcome. Otherwise another node or
-    process can have what this one lacks."""
+    """Return whether an error that persists after all retries is the record's final outcome.
+
+    It is not final if another node or process might have something that is missing here.
+    """
     return not is_about_the_job(error) and classify(error) is not Fault.RESOURCE

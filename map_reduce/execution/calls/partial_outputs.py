@@ -1,7 +1,8 @@
-"""Decides where an attempt with calls ends its pieces, and hands these to the node.
+"""Decides where an attempt with call limits ends its partial outputs, and passes them to the node.
 
-A *piece* is the output of the next records of a running attempt (``docs/internals/calls.md``). The
-calls go on while the map loop ends one piece and begins the next.
+A *partial output* contains the results for the next range of a running attempt's records
+(``docs/internals/calls.md``). The calls continue while the map loop finishes one partial output and
+starts the next.
 """
 
 from __future__ import annotations
@@ -18,17 +19,18 @@ from map_reduce.messages.local_files import PIECE_FILE, PIECE_RESULTS_FILE
 from map_reduce.messages.work import MapOutput, get_piece_span
 
 PIECE_S = 0.1
-"""Results wait this long for later ones, so that fast calls make few pieces."""
+"""Minimum duration of a partial output, so that fast calls do not produce many small outputs."""
 
 
 class PieceCutter:
-    """Spreads an attempt's pieces over its records.
+    """Chooses the boundaries between an attempt's partial outputs.
 
-    Half of them end as soon as their time is over. The others are of equal length, so that they
-    last to the end.
+    The first half of the ``pieces_max`` outputs end as soon as their minimum duration has passed.
+    The other half divide the remaining records evenly, so that they last until the end of the
+    attempt.
 
     Args:
-        records: the attempt's.
+        records: the numbers of the attempt's records.
     """
 
     def __init__(self, records: range, pieces_max: int, buffer: ReorderBuffer) -> None:
@@ -46,9 +48,10 @@ class PieceCutter:
             self._end_min = first + (self._records.stop - first) // (self._pieces_left + 1)
 
     def ends_before(self, number: int, *, stops_at_error: bool) -> bool:
-        """Whether the piece ends before this record. Can wait until the piece's time is over.
+        """Return whether the partial output should end before record ``number``.
 
-        It also ends before a record that fails the attempt. So no result before that one is lost.
+        This can block until the output's minimum duration has passed. An output also ends before a
+        record that fails the attempt, so that the earlier results are not lost.
         """
         if number >= self._records.stop or not self._pieces_left:
             return False
@@ -63,7 +66,7 @@ class PieceCutter:
 def hand_over_piece(
     output: MapOutput, path: Path, has_file: bool, take: Callable[[str, Path], None]
 ) -> None:
-    """Give the node a piece's results in ``path``, if it has a file, and then its description."""
+    """Pass a partial output to the node: first its results file, if any, and then its metadata."""
     first = get_piece_span(output).first
     if has_file:
         take(f"{PIECE_RESULTS_FILE}-{first}", path)

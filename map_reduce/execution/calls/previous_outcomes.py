@@ -1,4 +1,4 @@
-"""Finds the outcomes that earlier attempts and earlier runs have had for records."""
+"""Looks up the outcomes of calls from earlier attempts and earlier runs."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from map_reduce.messages.base import ObjectTokens
 from map_reduce.messages.call_cache import AnswerKey, FindAnswers
 
 QUESTIONS_MAX = 2048
-"""The number of items in one lookup."""
+"""Maximum number of items in one cache lookup."""
 
 
 class _RecordSearch(NamedTuple):
-    """The search for the outcome of a record.
+    """The state of the lookup for one record's outcome.
 
     Attributes:
-        values: those from which its digest was made.
-        occurrences: counts the equal items from its origin, by their digests.
-        missing: the record, or the items of its batch, if no earlier attempt has their outcomes.
-        by_item: whether the items of its batch are looked up singly.
+        values: the values from which the record's digest was computed.
+        occurrences: the number of equal items with the record's origin, by digest.
+        missing: the record, or the items of its batch, for which no earlier attempt has an outcome.
+        by_item: whether the items of the batch are looked up individually.
     """
 
     call: RecordCall
@@ -39,17 +39,18 @@ class _RecordSearch(NamedTuple):
 
 
 class EarlierCalls:
-    """The journals and the stored answers that one attempt can use.
+    """Restores call outcomes from the journals of earlier attempts and from the cache.
 
-    A record is known by its content, the code of its classes, and the seed of its call, which
-    depends on its place. Under a version, only its content and the seed of the job count.
+    A record is identified by its content, the code of its classes, and its call's seed, which
+    depends on the record's seed path. If the step has a version, only the content and the job's
+    seed count.
 
     Args:
-        journals: those of earlier attempts at its split.
-        find: finds the answers of earlier runs; None if the cache has none.
-        tokens: those of the job, which include those of its items.
-        has_cache: whether the job has one, so that its records need digests.
-        digester: the stage's digester, if the code of the items' classes counts.
+        journals: the journals of earlier attempts at the same split.
+        find: looks up the results of earlier runs. None if the cache contains no results.
+        tokens: the job's object tokens, which include the tokens of its items.
+        has_cache: whether the job has a cache, in which case its records need digests.
+        digester: the stage's digester, if digests include the code of the items' classes.
     """
 
     def __init__(
@@ -69,17 +70,21 @@ class EarlierCalls:
         self._digester = digester or ItemDigester(with_code=not managed.has_version)
         self._lookup: AnswerLookup | None = None
         if find is not None:
-            # Its own digester keeps the tokens of this process from competing with the job's.
+            # Use a separate digester, so that this process's tokens do not conflict with the job's.
             own = ItemDigester(with_code=not managed.has_version)
-            # Releases up to 0.7.0 stored answers under the state that each attempt started with.
+            # Releases up to 0.7.0 cached results under the state that each attempt started with.
             fallback = ItemDigester(with_code=True) if digester else None
             self._lookup = AnswerLookup(find, own, tokens, pickle.loads, self._digester, fallback)
         self._origin: Origin | None = None
-        self._occurrences: dict[bytes, int] = {}  # of equal records from that origin
+        # The number of equal records from `_origin` so far, by digest.
+        self._occurrences: dict[bytes, int] = {}
 
     def restore(self, calls: deque[RecordCall]) -> Iterator[RecordCall]:
-        """Take the attempt's next records out of ``calls``, and yield each with its earlier outcome
-        if it has one. Answers are fetched on the way, so they need not fit in memory together."""
+        """Remove all records from ``calls``, and yield each with its earlier outcome, if any.
+
+        Cached results are fetched lazily, so they do not all have to fit in memory at the same
+        time.
+        """
         questions: list[Question] = []
         searches = deque(self._search_journals(call, questions) for call in calls)
         calls.clear()
@@ -94,7 +99,8 @@ class EarlierCalls:
             yield search.call
 
     def _search_journals(self, call: RecordCall, questions: list[Question]) -> _RecordSearch:
-        """Take what earlier attempts have for a record, and add the questions for the rest."""
+        """Restore a record's outcome from the journals, or append cache queries to
+        ``questions``."""
         seed = self._job_seed if self._has_version else call.seed
         values = [call.item, seed] if call.seed else [call.item]
         if self._has_cache:
@@ -115,7 +121,7 @@ class EarlierCalls:
     def _search_journals_by_item(
         self, call: BatchCall, questions: list[Question]
     ) -> list[RecordCall]:
-        """Do the same for each item of a batch. Returns those that still have no outcome."""
+        """Search the journals for each item of a batch, and return the items that are not found."""
         missing = []
         origin = call.origin_digest
         for part in call.parts:
@@ -131,8 +137,10 @@ class EarlierCalls:
         return missing
 
     def _complete_batch(self, search: _RecordSearch) -> None:
-        """Leave only the missing items in a batch, unless a run without ``per_item`` has stored
-        an answer for all of it."""
+        """Restrict a batch's call to its missing items.
+
+        No call is needed if a run without ``per_item`` has cached a result for the whole batch.
+        """
         call = search.call
         assert isinstance(call, BatchCall)
         missing = [part for part in search.missing if not part.is_restored]
@@ -148,7 +156,7 @@ class EarlierCalls:
         call.is_restored = call.is_restored or call.ask_for(missing)
 
     def _look_up(self, questions: list[Question]) -> Iterator[FoundAnswer | None]:
-        """Yield the answer to each question; nothing at all if the cache has no answers."""
+        """Yield the cached result or None for each query. Yield nothing if the cache is empty."""
         first = 0
         while self._lookup is not None and first < len(questions):
             answers = self._lookup.look_up(questions[first : first + QUESTIONS_MAX])
@@ -157,7 +165,7 @@ class EarlierCalls:
 
 
 def _count(occurrences: dict[bytes, int], digest: bytes) -> int:
-    """Count an item, and return how many equal ones have come before it."""
+    """Count an occurrence of ``digest``, and return the number of its earlier occurrences."""
     before = occurrences.get(digest, 0)
     occurrences[digest] = before + 1
     return before

@@ -1,4 +1,4 @@
-"""Keeps what calls print apart, so that it can be written in the order of their records."""
+"""Captures the printed output of each call, so that it can be written in record order."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any
 from map_reduce.util.job_local import is_in_script
 
 Printed = list[tuple[str, str]]
-"""Texts, each after the name of its stream: "stdout" or "stderr"."""
+"""Captured output, as ``(stream name, text)`` pairs. The name is "stdout" or "stderr"."""
 
 _printed: ContextVar[Printed | None] = ContextVar("what the call has printed", default=None)
 
 
 class _DivertingStream:
-    """Stands in for a standard stream. Outside of calls, it is that stream."""
+    """Wraps a standard stream. Writes are captured during a call, and passed through otherwise."""
 
     def __init__(self, name: str, stream: Any) -> None:
         self._name = name
@@ -38,8 +38,11 @@ class _DivertingStream:
 
 
 def divert_streams() -> None:
-    """Let :func:`collect_printed` work in this process, unless it is the script. There, calls are
-    made in their order, and a debugger has to reach its user at once."""
+    """Wrap this process's standard streams, so that :func:`collect_printed` can capture output.
+
+    This does nothing in the script, where calls run in order and a debugger's output must appear
+    immediately.
+    """
     if is_in_script():
         return
     for name in ("stdout", "stderr"):
@@ -48,7 +51,7 @@ def divert_streams() -> None:
 
 
 def collect_printed(printed: Printed) -> None:
-    """Append to this list what is printed in the current context, and in its later copies."""
+    """Capture the output of the current context, and of its later copies, in ``printed``."""
     _printed.set(printed)
 
 

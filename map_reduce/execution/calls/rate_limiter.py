@@ -1,4 +1,4 @@
-"""Lets the calls of an attempt begin evenly, and only while its allowance holds."""
+"""Spaces an attempt's calls evenly, and lets them start only while the attempt's quota is valid."""
 
 from __future__ import annotations
 
@@ -11,23 +11,26 @@ from collections.abc import Callable
 from map_reduce.messages.calls import Allowance
 
 CHECK_S = 0.05
-"""How soon a call that waits notices another allowance."""
+"""Interval at which a waiting call checks for a new quota."""
 
 CATCH_UP_S = 0.02
-"""Calls that begin late are made up for by this much, so that high rates are reached."""
+"""Maximum lag that later calls can catch up on. Without it, high rates would not be reached."""
 
 TURNS_MAX = 4
 
 
 class Pacer:
-    """Spaces the calls of one worker. It outlasts attempts, so a new one causes no burst."""
+    """Rate limiter for a worker's calls. It outlives attempts, so a new attempt causes no burst."""
 
     def __init__(self) -> None:
-        self._last_s: float | None = None  # when the last call was due
-        self._queue = asyncio.Lock()  # it is fair
+        # The time at which the last call was due.
+        self._last_s: float | None = None
+        # An asyncio lock is fair, so it serves as a FIFO queue for the waiting calls.
+        self._queue = asyncio.Lock()
 
     async def await_turn(self, get_allowance: Callable[[], tuple[Allowance, float]]) -> None:
-        """Wait until a call can begin. ``get_allowance`` also gives the time of its arrival."""
+        """Wait until a call can start. ``get_allowance`` returns the quota and its time of
+        receipt."""
         async with self._queue:
             clock = asyncio.get_running_loop().time
             asked_s = clock()
@@ -50,11 +53,13 @@ class Pacer:
 
 
 class PacedQueue:
-    """Holds the calls of one attempt while their service is busy, and releases the oldest first.
+    """Delays an attempt's calls while their service is throttling, and releases the oldest first.
+
+    The queue earns *turns* over time, and each call costs at least one turn.
 
     Args:
-        credit: the part of a turn that it has earned, from 0 to 1. Attempts begin with different
-            parts, so that their calls do not come together.
+        credit: the initial fraction of a turn, from 0 to 1. Attempts start with different
+            fractions, so that their calls are staggered.
     """
 
     def __init__(self, credit: float) -> None:
@@ -62,13 +67,18 @@ class PacedQueue:
         self._waiting: list[tuple[int, int, Callable[[], None]]] = []
 
     def add(self, number: int, failures: int, release: Callable[[], None]) -> None:
-        """Hold the call for the record with this number. One that has failed often is probably
-        costly, so it waits for several turns, in which the service's quota fills up."""
+        """Queue the call for record ``number``.
+
+        A call that has failed repeatedly is probably expensive, so it waits for several turns,
+        during which the service's quota refills.
+        """
         heapq.heappush(self._waiting, (number, min(failures, TURNS_MAX) or 1, release))
 
     def advance(self, turns: float) -> None:
-        """Release the calls that have had their turns. Unused turns are not saved for a burst."""
-        # Without a pace, turns are infinite or NaN. In this order, min() ignores both.
+        """Add ``turns`` of credit, and release the calls it covers. Unused turns are not saved
+        up."""
+        # Without a rate limit, `turns` is infinite or NaN. With this argument order, min() ignores
+        # both.
         self._credit += min(TURNS_MAX * len(self._waiting), turns)
         while self._waiting and self._credit >= self._waiting[0][1]:
             _, needed, release = heapq.heappop(self._waiting)

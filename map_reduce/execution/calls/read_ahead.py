@@ -1,4 +1,4 @@
-"""Prepares the records of an attempt in a thread, so that no call waits for a lookup."""
+"""Prefetches an attempt's records in a thread, so that calls do not wait for cache lookups."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from concurrent.futures import Executor
 from map_reduce.execution.calls.outcomes import RecordCall
 
 RecordGroups = Iterator[list[RecordCall]]
-"""An attempt's records in their order, in groups that are not empty and fit in memory."""
+"""An attempt's records in order, divided into non-empty groups that fit in memory."""
 
 
 class ReadAhead:
-    """Has one group of records ready, and prepares the next. Only the event loop uses it.
+    """Buffers one group of records while a thread prefetches the next. Use only on the event loop.
 
     Args:
-        thread: advances ``groups``.
-        on_ready: called when a further group has been prepared.
+        thread: the executor in which ``groups`` is advanced.
+        on_ready: called whenever another group has been prefetched.
     """
 
     def __init__(
@@ -32,20 +32,21 @@ class ReadAhead:
         self._next: asyncio.Future[list[RecordCall]] | None = self._prepare()
 
     def peek(self) -> RecordCall | None:
-        """Return the next record, or None if none is ready. Raises what ``groups`` has raised."""
+        """Return the next record, or None if none is ready. Propagates errors from ``groups``."""
         if not self._ready and self._next is not None and self._next.done():
             self._ready.extend(self._next.result())
             self._next = self._prepare() if self._ready else None
         return self._ready[0] if self._ready else None
 
     def advance(self) -> None:
-        """Drop the record that :meth:`peek` has returned."""
+        """Remove the record that :meth:`peek` returned."""
         self._ready.popleft()
 
     def close(self) -> None:
-        """Give up the next group, and with it any error in records that nobody needs."""
+        """Cancel the prefetch of the next group, and ignore any error in those unneeded records."""
         if self._next is not None and not self._next.cancel():
-            self._next.exception()  # or asyncio would log it
+            # Retrieve the exception, or asyncio would log it as never retrieved.
+            self._next.exception()
 
     def _prepare(self) -> asyncio.Future[list[RecordCall]]:
         prepared = self._thread.submit(contextvars.copy_context().run, self._read_group)

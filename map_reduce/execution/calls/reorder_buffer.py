@@ -1,4 +1,4 @@
-"""Holds the outcomes of calls until the map loop has reached their records."""
+"""Buffers the outcomes of calls until the map loop reaches their records."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from collections.abc import Callable
 from map_reduce.execution.calls.outcomes import RecordCall
 
 BUFFER_BYTES_MAX = 32 << 20
-"""Behind a slow record, others go on until their outcomes take this much: 60,000 small ones."""
+"""Maximum size of the outcomes that can wait behind a slow record: about 60,000 small outcomes."""
 
 
 class ReorderBuffer:
-    """Passes outcomes from the event loop, in any order, to the map loop, in the right one.
+    """Receives outcomes from the event loop in any order, and passes them to the map loop in order.
 
     Attributes:
-        ahead_from: calls for this record and later ones can run before the map loop needs them.
-        is_draining: whether none can any more, since the attempt gives its records back.
-        is_awaited: whether the map loop waits.
-        on_room: called when a record received room that it needs at once. The event loop notices
-            other room at its next round.
+        ahead_from: the first record whose call can run before the map loop needs its outcome.
+        is_draining: whether calls can no longer run ahead, because the attempt is releasing
+            records.
+        is_awaited: whether the map loop is waiting for an outcome.
+        on_room: called when a record becomes admissible and is needed immediately. In other cases,
+            the event loop notices free capacity in its next iteration.
     """
 
     def __init__(self, ahead_from: float) -> None:
@@ -31,17 +32,18 @@ class ReorderBuffer:
         self._changed = threading.Condition()
         self._calls: dict[int, RecordCall] = {}
         self._size_bytes = 0
-        self._needed = -1  # the last record that the map loop has asked for
+        # The last record that the map loop has requested.
+        self._needed = -1
         self._error: BaseException | None = None
         self._work: list[Callable[[], None]] = []
 
     @property
     def is_closed(self) -> bool:
-        """Whether it has room only for the record that the map loop needs."""
+        """Whether the buffer accepts only the record that the map loop is waiting for."""
         return self.is_draining or self._size_bytes >= BUFFER_BYTES_MAX
 
     def has_room_for(self, number: int) -> bool:
-        """Whether the calls for a record can begin."""
+        """Return whether the calls for record ``number`` can start."""
         return number <= self._needed or (self._needed >= self.ahead_from and not self.is_closed)
 
     def put(self, call: RecordCall) -> None:
@@ -53,7 +55,7 @@ class ReorderBuffer:
                 self._changed.notify()
 
     def hand_over(self, work: Callable[[], None]) -> None:
-        """Let the map loop's thread run a function while it waits in :meth:`take`."""
+        """Schedule a function to run in the map loop's thread while it waits in :meth:`take`."""
         with self._changed:
             self._work.append(work)
             self._changed.notify()
@@ -67,21 +69,25 @@ class ReorderBuffer:
             self._changed.acquire()
 
     def fail(self, error: BaseException) -> None:
-        """Let :meth:`take` raise, since no further outcome will come."""
+        """Make :meth:`take` raise ``error`` instead of waiting, because no more outcomes will
+        come."""
         with self._changed:
             self._error = error
             self._changed.notify()
 
     def peek(self, number: int, until_s: float) -> RecordCall | None:
-        """Return the outcome of the record after the one that was taken last, and leave it here.
-        If its calls can run already, wait for it until that time of the monotonic clock."""
+        """Return the next record's outcome without removing it, or None if it is not ready.
+
+        If the record's calls are allowed to run, wait for the outcome until the monotonic time
+        ``until_s``.
+        """
         with self._changed:
             if number not in self._calls and self.has_room_for(number):
                 self._changed.wait_for(lambda: number in self._calls, until_s - time.monotonic())
             return self._calls.get(number)
 
     def take(self, number: int) -> RecordCall:
-        """Wait for the outcome of a record. Raises the error of :meth:`fail`."""
+        """Wait for a record's outcome and remove it. Raises the error passed to :meth:`fail`."""
         with self._changed:
             is_held_back = self.is_closed or self._needed < self.ahead_from
             begins_ahead = self._needed < self.ahead_from <= number

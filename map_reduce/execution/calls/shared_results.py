@@ -1,13 +1,13 @@
-"""Notices that several items of a run get the same stored answer.
+"""Detects when several items of a run receive the same cached call result.
 
-The cache finds an answer by the content of its item. That is right if the item has moved, but not
-if equal items are samples. One task cannot tell these cases apart. So each answer has a random id,
-and an id that is used twice causes a warning::
+The cache looks up a result by its item's content. That is correct if the item has moved, but not if
+equal items are meant as independent samples. A single task cannot distinguish these cases. So each
+result has a random id, and an id that is used twice triggers a warning::
 
     an attempt ──Tally.answers──▶ the job's tally ──Tally.answers──▶ a run of several jobs
 
-Each of the three has a :class:`UsedAnswers`. If there are too many ids, all keep the smallest ones,
-so they watch the same sample of the answers.
+Each of these three levels has a :class:`UsedAnswers`. If there are too many ids, every level keeps
+the smallest ids, so that all levels track the same sample of the results.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from map_reduce.messages.tally import AnswerIds
 from map_reduce.util.user_warnings import Warnings
 
 IDS_MAX = 100_000
-"""They fit into a quarter of a message."""
+"""Maximum number of result ids to track. This many ids fit into a quarter of a message."""
 
 JOB_IDS_MAX = 4096
 """The maximum number of ids that are stored when a job ends."""
 
 
 class UsedAnswers:
-    """The ids of the answers that items have received so far."""
+    """The ids of the call results that items have received so far."""
 
     def __init__(self) -> None:
         self._step = ""
@@ -35,7 +35,7 @@ class UsedAnswers:
         self._id_max: float = math.inf
 
     def add(self, step: str, ids: Iterable[int]) -> Warnings:
-        """Note that items of a step received these answers. Returns the warning, if one is due."""
+        """Record that a step's items received these results. Return a warning if an id repeats."""
         self._step = step
         is_shared = False
         for one in ids:
@@ -48,11 +48,11 @@ class UsedAnswers:
         return ((f"shared answers of {step}", _describe_sharing(step)),) if is_shared else ()
 
     def of_attempt(self) -> AnswerIds | None:
-        """Return the ids for the tally of an attempt; None if there are none."""
+        """Return the ids for an attempt's tally, or None if there are no ids."""
         return AnswerIds(self._step, tuple(self._ids)) if self._ids else None
 
     def of_job(self) -> AnswerIds:
-        """Return the ids for the last tally of a job."""
+        """Return the ids for a job's final tally."""
         return AnswerIds(self._step, tuple(heapq.nsmallest(JOB_IDS_MAX, self._ids)))
 
 

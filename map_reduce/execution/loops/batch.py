@@ -1,7 +1,7 @@
-"""Gives the map loop the functions for a batch of a loop's items.
+"""Provides the functions with which a map attempt processes a batch of a loop's items.
 
-A batch was cut by the size of earlier results. If its own prove far larger, the attempt gives the
-remaining items back.
+The batch's length was chosen from the size of earlier results. If its own results turn out to be
+much larger, the attempt returns the remaining items unprocessed.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from map_reduce.messages.work import MapWork, StartAttempt
 from map_reduce.util.size_meter import SizeMeter
 
 PICKLED_BYTES_MAX = 8 << 20
-"""Size of its pickled results above which an attempt begins no further item."""
+"""Size of the pickled results above which an attempt starts no more items."""
 
 UNPICKLED_BYTES_MAX = 32 << 20
-"""The same for the estimated memory of the results that are not pickled yet."""
+"""Estimated size of the results not yet pickled above which an attempt starts no more items."""
 
 
 def select_for_batch(
     loop: LoopFunction, order: StartAttempt, tracker: ProgressTracker
 ) -> LoadedFunctions:
-    """Return the functions of an attempt at a batch."""
+    """Return the functions for an attempt that processes a batch of a loop's items."""
     if tracker.note is not None:
         tracker.note = partial(_note_with_label, tracker.note, loop.label)
     function = loop.function if loop.seeder is None else partial(_call_seeded, loop, tracker)
@@ -47,21 +47,21 @@ def select_for_batch(
 
 
 class _ResultLimit:
-    """Ends an attempt whose results are large enough."""
+    """Releases an attempt's remaining items when its results become too large."""
 
     def __init__(self, tracker: ProgressTracker) -> None:
         self._tracker = tracker
         self._meter = SizeMeter()
 
     def measure(self, result: Any) -> int:
-        """Take a sample, and return after how many results the next one is due."""
+        """Sample the size of a result, and return the number of results until the next sample."""
         self._meter.add(result)
         if self._meter.size_bytes > UNPICKLED_BYTES_MAX:
             self._give_back()
         return self._meter.stride
 
     def note_pickled(self, size_bytes: int) -> None:
-        """Note that all results so far are pickled, and have this size."""
+        """Record that all results so far have been pickled, into a total of ``size_bytes``."""
         self._meter = SizeMeter()
         if size_bytes > PICKLED_BYTES_MAX:
             self._give_back()
@@ -83,10 +83,10 @@ class _LimitedWriter(ItemWriter):
 
 
 class _ItemMap(PerTask):
-    """A map function whose only pair has the result of an item as its value.
+    """A map function that calls a loop's function, and emits ``(None, result)`` for each item.
 
     Attributes:
-        finished: if set, collects the results until an item fails or the attempt starts over.
+        finished: if not None, collects the results until an item fails or the attempt restarts.
     """
 
     def __init__(
@@ -96,7 +96,8 @@ class _ItemMap(PerTask):
         self._function = function
         self._label = label
         self._limit = limit
-        self._countdown = 1  # to the next result that is measured
+        # The number of results until the next size sample.
+        self._countdown = 1
 
     def begin(self) -> TaskFunction:
         if self.finished:
@@ -122,7 +123,7 @@ class _ItemMap(PerTask):
 
 
 def _call_seeded(loop: LoopFunction, tracker: ProgressTracker, item: Any) -> Any:
-    """Call the function with a seed from the item's number, which no batch size changes."""
+    """Call the loop's function, seeded by the item's number so that batch sizes do not matter."""
     assert loop.seeder is not None
     loop.seeder.prepare(loop.function, place_of_item(tracker.locate()[2]))
     return loop.function(item)

@@ -1,4 +1,4 @@
-"""Turns the outcome of an item's calls into the answer of its lane."""
+"""Converts the outcome of an item's calls into the response that its call stream sends."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ _NO_RESULT = Counts(records_in=1)
 
 
 class FedItem(NamedTuple):
-    """An item of a lane, and the file with its pickle if that is large."""
+    """An item that was sent to a call stream. ``path`` is the file with its pickle, if it is
+    large."""
 
     item: LaneItem
     path: Path | None
@@ -50,12 +51,12 @@ class FedItem(NamedTuple):
         return self.item.split.first_index
 
     def read(self) -> Batch:
-        """Return a new copy of the item. Raises InputUnreadableError."""
+        """Unpickle a fresh copy of the item, as a batch of one. Raises InputUnreadableError."""
         return next(read_batches(self.item.split, self.path))
 
 
 class ItemAnswerer:
-    """Words the answers of one lane. The arguments are those of ``run_lane``."""
+    """Builds the responses for a call stream's items. ``run_lane`` describes the arguments."""
 
     def __init__(
         self,
@@ -73,7 +74,7 @@ class ItemAnswerer:
         self._writer = ItemWriter(output, digests=False)
 
     def conclude(self, fed: FedItem, call: RecordCall) -> ItemOutcome:
-        """Return an item's result, its failure, or that it is skipped. Raises OSError."""
+        """Return an item's result, its failure, or a report that it was skipped. Raises OSError."""
         if call.error is not None:
             failure = self._point_at(fed).step_failure(
                 StepFailure(self._loop.label, fed.read().values[0], call.error)

@@ -1,13 +1,14 @@
-"""Runs a lane: makes the calls for items that keep coming, and answers each when it has ended.
+"""Runs a call stream, which receives items continuously and responds to each when its call ends.
 
     watcher ──▶ main thread: unpickle ──▶ event loop: admit, wait for the rate, call, retry
-                                               │
-    node ◀── answers and journals ── outbox ◀──┘
+                                                 │
+    node ◀── responses and journals ── outbox ◀──┘
 
-A lane closes if an item fails, if another job needs its slot, or if its allowance has run out. It
-then gives back the items that it has not admitted, and ends after the others. A lane without items
-ends after a moment, or at once if its node needs the slot for another job. A lane in the
-script ends after its first answer, because its thread has to hand the result out.
+A call stream closes if an item fails, if another job needs its slot, or if its quota has expired.
+It then releases the items that it has not admitted, and ends when the admitted items have finished.
+An idle stream ends after a short timeout, or immediately if its node needs the slot for another
+job. In inline mode, a stream ends after its first response, because the same thread has to deliver
+the result to the user.
 """
 
 from __future__ import annotations
@@ -56,10 +57,10 @@ from map_reduce.util.secret_values import reveal
 from map_reduce.util.user_warnings import context_for_warnings, logged_warnings
 
 IDLE_S_MAX = 1.0
-"""A lane without items frees its slot after this time. Its process stays with the loop."""
+"""Idle time after which a call stream frees its slot. Its process stays assigned to the loop."""
 
 _ReadItem = tuple[FedItem, RecordCall | MapReduceError]
-"""An item with its call, or with the reason why it cannot be read."""
+"""An item together with its call, or with the error that prevented it from being unpickled."""
 
 _pacer = JobLocal(Pacer)
 
@@ -73,10 +74,12 @@ def run_lane(
     node: str,
     answer: Callable[[LaneAnswers], None],
 ) -> MapOutput:
-    """Serve items until the lane ends. The other arguments are those of ``run_attempt``.
+    """Process items until the call stream ends.
+
+    ``answer`` sends a message to the node. ``run_attempt`` describes the other arguments.
 
     Raises:
-        FunctionError: the calls cannot go on.
+        FunctionError: the calls cannot continue.
         OSError: a result or a journal cannot be written.
     """
     loop = functions.map
@@ -89,7 +92,8 @@ def run_lane(
         stack.enter_context(logged_warnings(raises=False))
         stack.enter_context(running(TaskView(order, local, tracker)))
         if loop.seeder is not None and concurrency > 1:
-            from map_reduce.execution import seeding  # late: few loops have a seed
+            # Imported lazily, because few loops have a seed.
+            from map_reduce.execution import seeding
 
             stack.enter_context(seeding.watching_concurrent_calls(loop.seeder, loop.function))
         journal_path = output.with_name("journal") if order.work.calls.limits.cache_key else None
@@ -118,7 +122,7 @@ def run_lane(
 
 @functools.cache
 def _get_invoker(*, is_serial: bool) -> Invoker:
-    """Return the threads that all lanes of this process share."""
+    """Return the invoker whose threads all call streams of this process share."""
     return Invoker(is_serial=is_serial)
 
 
@@ -132,12 +136,14 @@ def _refuse_origin() -> NoReturn:
 def _await_feeds(tracker: ProgressTracker) -> Iterator[tuple[FeedLane, tuple[Path, ...]]]:
     while True:
         try:
-            event = tracker.inbox.get(timeout=CHECK_S)  # on Windows, no signal ends a wait
+            # Use a timeout, because signals cannot interrupt a blocking wait on Windows.
+            event = tracker.inbox.get(timeout=CHECK_S)
         except Empty:
             continue
         if event is None:
             return
-        if callable(event):  # a call in the script
+        # In inline mode, the event loop sends the calls to this thread.
+        if callable(event):
             event()
         else:
             yield event
@@ -163,21 +169,24 @@ def _read_feed(
             call.set_seeds = partial(
                 loop.seeder.prepare, loop.function, loop.find_place(number, call.item)
             )
-        if tracker.note is not None:  # such a lane gets one item at a time
+        # A call stream that traces crashes receives only one item at a time.
+        if tracker.note is not None:
             where = f"item {number}, in {loop.label.text}"
             tracker.note("map", number, where, format_value(call.item))
         if item.rescued:
             row = msgpack_decoder(JournalRow).decode(item.rescued)
-            with suppress(ConfigError):  # it has a secret that this node lacks
+            # If the row contains a secret that this node does not know, the item is called again.
+            with suppress(ConfigError):
                 call.restore(replace(row, pickled=reveal(row.pickled)))
         yield fed, call
 
 
 class _LaneCaller(CallRunner):
-    """Admits the items of a lane in their order, and gives their outcomes to its outbox.
+    """Admits a call stream's items in order, and passes their outcomes to the stream's outbox.
 
     Attributes:
-        feeds_begun: the main thread counts each feed here before it reads the items.
+        feeds_begun: the number of ``FeedLane`` messages received. The main thread increments it
+            before it unpickles a message's items.
     """
 
     def __init__(
@@ -204,7 +213,8 @@ class _LaneCaller(CallRunner):
         self._outbox = outbox
         self._outside_calls = contextvars.copy_context()
         self._queue: deque[RecordCall] = deque()
-        self._items: dict[RecordCall, FedItem] = {}  # without an answer
+        # The items that have no response yet.
+        self._items: dict[RecordCall, FedItem] = {}
         self._latest: Origin | None = None
         self._worked_s = time.monotonic()
         self._is_aborted = False
@@ -215,14 +225,16 @@ class _LaneCaller(CallRunner):
         return self._latest
 
     def status(self) -> CallStatus:
-        """A call is in flight until its answer is sent, and so is a lookup. Thus ``calls_max``
-        cuts off no result."""
+        """Return the status of the calls, counting unsent responses and lookups as in flight.
+
+        This ensures that no result is lost when the loop stops at ``calls_max``.
+        """
         status = super().status()
         is_busy = self._outbox.has_answers or self.feeds_begun != self._feeds_taken
         return replace(status, in_flight=status.in_flight or int(is_busy))
 
     def take(self, feed: FeedLane, items: Sequence[_ReadItem]) -> None:
-        """Obey a feed whose items were read."""
+        """Process a ``FeedLane`` message whose items have been unpickled."""
         self._feeds_taken += 1
         self._worked_s = time.monotonic()
         if feed.tokens is not None:
@@ -237,19 +249,20 @@ class _LaneCaller(CallRunner):
             else:
                 self._items[call] = fed
                 self._outbox.expect(call)
-                if call.is_cached and not self._is_aborted:  # it needs no share of the limits
+                # A cached result needs no call, so it bypasses the call limits.
+                if call.is_cached and not self._is_aborted:
                     self._deliver(call)
                 else:
                     self._queue.append(call)
         self.wake()
 
     def abort(self) -> None:
-        """Let :meth:`run` return without waiting for the calls in flight."""
+        """Make :meth:`run` return without waiting for the calls in flight."""
         self._is_aborted = True
         self.end()
 
     async def run(self) -> None:
-        """Work until the lane ends. Raises as ``run_lane``."""
+        """Run calls until the stream ends. Raises the same errors as ``run_lane``."""
         try:
             while self._outside_calls.run(self._tell_news):
                 self._admit()
@@ -263,7 +276,7 @@ class _LaneCaller(CallRunner):
             raise self._error
 
     def _tell_news(self) -> bool:
-        """Send what is due, and return whether the lane goes on."""
+        """Send the responses that are due, and return whether the call stream should continue."""
         allowance, arrived_s = self._allowance = self._tracker.allowance or self._allowance
         now_s = time.monotonic()
         outbox = self._outbox
@@ -272,7 +285,9 @@ class _LaneCaller(CallRunner):
         outbox.is_closing |= self._tracker.is_preempted or self._is_ending
         if outbox.is_closing or not can_call:
             self._give_back()
-        if not self._queue:  # the script sends further items only for answers
+        # If the queue is empty, send immediately, because the script sends more items only after it
+        # has received responses.
+        if not self._queue:
             outbox.send()
         outbox.send_if_due()
         if self._is_aborted or not (can_call or self._in_flight):
@@ -306,7 +321,7 @@ class _LaneCaller(CallRunner):
     def _deliver(self, call: RecordCall) -> None:
         try:
             self._outside_calls.run(self._answer, call)
-        except BaseException as error:  # noqa: BLE001  the main thread raises it
+        except BaseException as error:  # noqa: BLE001  re-raised in the main thread
             self._error = self._error or error
             self.abort()
 

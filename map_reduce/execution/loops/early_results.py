@@ -15,22 +15,24 @@ from map_reduce.pickling import PROCESS
 
 
 class EarlyResults:
-    """The results of an attempt's first items.
+    """The results of an attempt's first items, which can be sent before the attempt finishes.
 
     Attributes:
-        results: the main thread appends each result, and must leave no gap. They are already
-            serialized (``submitted_calls.py``), so the watcher runs no user code.
+        results: the main thread appends each result, without gaps. The results are already
+            serialized (``submitted_calls.py``), so the watcher thread runs no user code.
     """
 
     def __init__(self, attempt: AttemptId) -> None:
         self.results: list[Any] = []
         self._attempt = attempt
         self._sent = 0
-        self._seen = 0  # the number of results at the watcher's last check
-        self._seen_s = 0.0  # when that number last changed
+        # The number of results at the watcher's last check, and when that number last changed.
+        self._seen = 0
+        self._seen_s = 0.0
 
     def take_if_stuck(self, now_s: float) -> BatchProgressed | None:
-        """Return the unsent results if no call has finished for a while. For the watcher thread."""
+        """Return the unsent results if no call has finished recently. The watcher thread calls
+        this."""
         count = len(self.results)
         if count != self._seen:
             self._seen = count
@@ -39,7 +41,7 @@ class EarlyResults:
             return None
         start = self._sent
         self._sent = count
-        # A caller that has its result expects to see the call's writes to memmaps.
+        # Once a caller has its result, it expects to see the call's writes to memmaps.
         PROCESS.write_memmaps()
         part = OutputPart(count - start, pickle.dumps(([], self.results[start:count])), None)
         return BatchProgressed(self._attempt, self._attempt.first + start, part)

@@ -1,4 +1,4 @@
-"""Defines what the workers of a loop load in place of a job's functions."""
+"""Defines the object that a loop's workers load instead of a job's functions."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ if TYPE_CHECKING:
 
 
 class LoopFunction:
-    """The function of a loop, and how it is called.
+    """A loop's function, together with the settings for calling it.
 
     Args:
-        label: names it in messages.
+        label: identifies the function in messages.
         seeder: seeds each call, if the loop has a seed.
         dedupes: whether equal items share a call.
 
     Attributes:
-        has_version: whether a version stands for its code in the cache.
-        marker_tokens: those that a worker had before the first item, so the function can know them.
+        has_version: whether the cache identifies the function by a version instead of by its code.
+        marker_tokens: the tokens of the markers that a worker had loaded before the first item,
+            which the function can therefore reference.
     """
 
     def __init__(
@@ -43,9 +44,11 @@ class LoopFunction:
         self.marker_tokens: frozenset[str] | None = None
 
     def list_key_values(self, number: int, item: Any, place: str = "") -> list[Any]:
-        """Return the values whose digest identifies an item's answer, as in a pipeline
-        (``execution/calls/previous_outcomes.py``). A ``place`` replaces that of
-        :meth:`find_place`."""
+        """Return the values whose digest identifies an item's call result in the cache.
+
+        They are the same as in a pipeline (``execution/calls/previous_outcomes.py``). If ``place``
+        is given, it overrides the seed path from :meth:`find_place`.
+        """
         if self.seeder is None:
             return [item]
         if self.has_version:
@@ -53,22 +56,24 @@ class LoopFunction:
         return [item, self.seeder.name_call(place or self.find_place(number, item))]
 
     def find_place(self, number: int, item: Any) -> str:
-        """Return the place that decides the random numbers of an item's call."""
+        """Return the seed path that determines the random numbers of an item's call."""
         if not self.dedupes:
             return place_of_item(number)
-        from map_reduce.execution.pipeline.equal_items import digest_item  # late: as below
+        # Imported lazily, because few loops have a seed.
+        from map_reduce.execution.pipeline.equal_items import digest_item
         from map_reduce.fingerprints.items import digest_builtin_item
 
         digest = digest_builtin_item([item])
         return digest_item(item) if digest is None else digest.hex()
 
     def __call__(self, step: int, arguments: Any) -> Any:
-        """Call the user's function, to replay a call that has failed."""
+        """Call the user's function, in order to replay a failed call."""
         return self.function(*arguments)
 
 
 def place_of_item(number: int) -> str:
-    """Return the place that decides an item's random numbers. It has the same in a pipeline."""
-    from map_reduce.execution.places import InputPlaces  # late: few loops have a seed
+    """Return the seed path of a loop's item, which is the same as it would be in a pipeline."""
+    # Imported lazily, because few loops have a seed.
+    from map_reduce.execution.places import InputPlaces
 
     return InputPlaces().of_record("", number)

@@ -1,8 +1,9 @@
-"""Finds the stored answers for the items of a lane whose digests only a worker can compute.
+"""Finds the cached results for call stream items whose digests only a worker can compute.
 
-Answers are stored under the digest of an item's copy in a worker. Unless the item is built-in data,
-the script cannot know that digest, and sends one of its own. The lane stores a *link* from the
-script's digest to its own, so the script finds the answer by itself in later runs.
+Call results are cached under the digest of the worker's copy of an item. Unless the item consists
+of built-in types, the script cannot compute that digest, and sends its own digest instead. The call
+stream stores a *link* from the script's digest to the worker's, so that the script can find the
+result without a worker in later runs.
 """
 
 from __future__ import annotations
@@ -33,11 +34,13 @@ log = logging.getLogger(__name__)
 
 
 def read_item(fed: FedItem, loop: LoopFunction) -> Any:
-    """Return an item for its call. If its digest matters, it gets the form that it has in the call
-    stage of a pipeline, where iterators and dict views have become lists.
+    """Unpickle an item for its call.
+
+    If the item's digest is needed, it is converted to the form that it would have in a pipeline's
+    call stage, where iterators and dict views have become lists.
 
     Raises:
-        InputUnreadableError: it does not unpickle.
+        InputUnreadableError: the item cannot be unpickled.
     """
     item = fed.read().values[0]
     if not (loop.dedupes or is_script_digest(fed.item.digest)):
@@ -52,7 +55,7 @@ def read_item(fed: FedItem, loop: LoopFunction) -> Any:
 
 
 class LinkedCall(RecordCall):
-    """The call for an item of a lane. With a ``script_digest``, its answer gets a link."""
+    """The call for a call stream's item. If ``script_digest`` is set, a link is journaled too."""
 
     script_digest = b""
 
@@ -60,17 +63,19 @@ class LinkedCall(RecordCall):
         rows = super().to_rows()
         if not (self.script_digest and (rows or self.is_cached)):
             return rows
-        # Any origin can follow the link, since the answer itself says whether it needs its own.
+        # The link is valid for any origin, because the result itself records whether it depends on
+        # the origin.
         identity = self.number, self.script_digest, self.origin_digest, False
         link = JournalRow(*identity, False, self.digest, {}, [], make_answer_id(os.urandom(16)))
         return [link, *rows]
 
 
 class CallLinker:
-    """Digests the items of one lane, and asks the node for their answers.
+    """Computes the digests of a call stream's items, and requests their cached results from the
+    node.
 
     Args:
-        has_answers: whether the cache had any when the loop began.
+        has_answers: whether the cache contained any call results when the loop started.
     """
 
     def __init__(self, loop: LoopFunction, tracker: ProgressTracker, *, has_answers: bool) -> None:
@@ -84,7 +89,7 @@ class CallLinker:
         self._digester: ItemDigester | None = None
 
     def link(self, feed: FeedLane, calls: Sequence[LinkedCall]) -> None:
-        """Give the calls of a feed this worker's digests, and their stored answers.
+        """Replace the script's digests in ``calls`` with this worker's, and load cached results.
 
         Raises:
             OSError: the node cannot read the cache.
@@ -100,9 +105,11 @@ class CallLinker:
             call.script_digest, call.digest = call.digest, digester.digest(values)
             if self._has_answers and not call.is_restored:
                 missing[call] = values
-        with suppress(EOFError):  # the lane has ended, so the items go to another one
+        # An EOFError means that the call stream has ended, so another stream will get the items.
+        with suppress(EOFError):
             self._look_up([(call, call.digest, values) for call, values in missing.items()])
-            # Release 0.5.0 has sent the script's global instances before they became markers.
+            # Also try the digests of release 0.5.0, which sent the script's global instances before
+            # they were registered as markers.
             self._look_up(
                 [
                     (call, digest, ())
@@ -113,19 +120,22 @@ class CallLinker:
             )
 
     def close(self) -> None:
-        """End the wait for the node, from another thread."""
+        """Interrupt a pending lookup. Call this from another thread."""
         self._channel.close()
 
     def _make_digester(self) -> ItemDigester:
-        from map_reduce.fingerprints.items import ItemDigester  # late: few loops need it
+        # Imported lazily, because few loops need it.
+        from map_reduce.fingerprints.items import ItemDigester
 
         return ItemDigester(with_code=not self._loop.has_version)
 
     def _look_up(self, wanted: list[tuple[LinkedCall, bytes, Sequence[Any]]]) -> None:
-        """Give each call the answer under a digest, which was made of these values."""
-        from map_reduce.execution.calls import cached_results  # late: as above
+        """Load the cached result, if any, for each ``(call, digest, digested values)`` in
+        ``wanted``."""
+        # Imported lazily, because few loops need it.
+        from map_reduce.execution.calls import cached_results
 
-        # Its own digester keeps the tokens of this process from competing with the script's.
+        # Use a separate digester, so that this process's tokens do not conflict with the script's.
         find = self._channel.find
         digester = self._make_digester()
         lookup = cached_results.AnswerLookup(
@@ -140,5 +150,6 @@ class CallLinker:
             for (call, _, _), found in zip(wanted, answers, strict=False):
                 if found is not None:
                     call.take_answer(found)
-                    call.digest = found.digest  # which can be that of another form of the item
+                    # The result may have been found under the digest of another form of the item.
+                    call.digest = found.digest
             del wanted[: len(answers)], questions[: len(answers)]

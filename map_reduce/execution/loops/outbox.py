@@ -1,8 +1,8 @@
-"""Collects what a lane has to tell its node, and sends the answers of quick calls in groups.
+"""Buffers a call stream's messages to its node, so that fast calls' responses are sent together.
 
-With a cache, each message follows a journal with its successful calls, which the node stores before
-it passes the message on. After a crash, it finds the others in the open journal
-(``scheduling/loops/journals.py``).
+If the loop has a cache, each message is preceded by a journal of its successful calls, which the
+node stores before it forwards the message. After a crash, the node recovers the unsent results from
+the open journal (``scheduling/loops/journals.py``).
 """
 
 from __future__ import annotations
@@ -25,23 +25,25 @@ from map_reduce.pickling import PROCESS
 from map_reduce.util.user_warnings import warnings_so_far
 
 GROUP_S = 0.01
-"""An answer waits for others until the previous message is this old."""
+"""Interval after a message during which further responses are buffered, to be sent together."""
 
 GROUP_BYTES = 256 << 10
-"""A message ends with the result that exceeds this."""
+"""Size of the buffered results above which a message is sent immediately."""
 
 
 class LaneOutbox:
-    """The news of one lane. Use it in one thread, and outside the context of any call.
+    """The unsent responses of one call stream.
+
+    Use an outbox from only one thread, and outside the context of any call.
 
     Args:
-        journal_path: where journals are written; None if the loop has no cache.
-        thread_counters: those of the threads that the calls have started.
+        journal_path: the file to which journals are written, or None if the loop has no cache.
+        thread_counters: the counters of the threads that the calls have started.
 
     Attributes:
-        is_closing: whether the lane takes no further items.
-        tokens: are stored with the answers that are added from now on.
-        called_s: the time inside the function since the previous message.
+        is_closing: whether the call stream has stopped accepting items.
+        tokens: the object tokens to store with the results that are added from now on.
+        called_s: the time spent in the user's function since the previous message.
     """
 
     def __init__(
@@ -60,9 +62,12 @@ class LaneOutbox:
         self._journal_path = journal_path
         self._thread_counters = thread_counters
         self._send = send
-        self._journal: JournalWriter | None = None  # while it has rows
+        # The journal exists only while it has rows.
+        self._journal: JournalWriter | None = None
         self._journal_tokens: ObjectTokens = ()
-        self._has_ended: OrderedDict[RecordCall, bool] = OrderedDict()  # until they have printed
+        # The calls whose printed output is not written yet, in order, and whether each has
+        # finished.
+        self._has_ended: OrderedDict[RecordCall, bool] = OrderedDict()
         self._answers: list[ItemAnswer] = []
         self._given_back: list[int] = []
         self._counters: Counter[str] = Counter()
@@ -78,14 +83,14 @@ class LaneOutbox:
 
     @property
     def wait_s(self) -> float:
-        """How soon :meth:`send_if_due` has something to do."""
+        """Time until :meth:`send_if_due` has a message to send."""
         if self._is_urgent or self.is_closing != self._was_closing:
             return 0.0
         due_s = self._sent_s + GROUP_S if self._answers else math.inf
         return due_s - time.monotonic()
 
     def expect(self, call: RecordCall) -> None:
-        """Let the lines of this call be printed after those of all earlier ones."""
+        """Register a call, so that its printed output follows the output of all earlier calls."""
         self._has_ended[call] = False
 
     def give_back(self, number: int) -> None:
@@ -93,7 +98,7 @@ class LaneOutbox:
         self._is_urgent = True
 
     def journal(self, call: RecordCall) -> None:
-        """Keep the result of a successful call for the cache. Raises OSError."""
+        """Journal the result of a successful call, so that it is cached. Raises OSError."""
         if self._journal_path is None or call.error is not None:
             return
         for row in call.to_rows():
@@ -106,12 +111,13 @@ class LaneOutbox:
             self._journal.add(row)
 
     def note_end(self, call: RecordCall, *, has_result: bool) -> None:
-        """Take the printed lines of a call that was expected, and the counters of its result."""
+        """Mark a registered call as finished, and add its counters if it has a result."""
         if has_result and call.counters:
             self._counters.update(call.counters)
         if call.printed:
             self._has_ended[call] = True
-        else:  # or all calls would pile up behind one that hangs
+        else:
+            # Remove silent calls right away, or they would all pile up behind a call that hangs.
             del self._has_ended[call]
 
     def add(self, number: int, outcome: ItemOutcome, stored_id: int | None = None) -> None:
@@ -122,7 +128,7 @@ class LaneOutbox:
         self.is_closing |= isinstance(outcome, Failed)
 
     def send_if_due(self) -> None:
-        """Send the news if their time has come. Raises OSError."""
+        """Send the buffered responses if they are due. Raises OSError."""
         if self.wait_s <= 0:
             self.send()
 
@@ -132,7 +138,7 @@ class LaneOutbox:
             journal.flush()
 
     def send(self) -> None:
-        """Send the news, if there are any. Raises OSError."""
+        """Send the buffered responses, released items and state changes, if any. Raises OSError."""
         self._hand_over_journal()
         if not (self._answers or self._given_back or self.is_closing != self._was_closing):
             return
@@ -152,7 +158,8 @@ class LaneOutbox:
             LaneAnswers(self._lane, *news, tally, self.is_closing, counts, called_s=self.called_s)
         )
         self.called_s = 0.0
-        self._sent_s = time.monotonic()  # only now, since sending can take longer than GROUP_S
+        # Read the clock after sending, because sending can take longer than GROUP_S.
+        self._sent_s = time.monotonic()
 
     def _take_counts(self) -> Counts:
         status = self._tracker.call_status()

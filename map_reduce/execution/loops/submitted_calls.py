@@ -1,9 +1,9 @@
-"""Runs the calls of ``server.executor`` in a worker. ``client/executors/call_pickling.py`` makes
-them.
+"""Runs the calls of ``server.executor`` in a worker.
 
-Each call has its own copy of its function and arguments, and each outcome is a pickle of its own.
-So a call that raises, or that cannot be unpickled, does not affect the others in its batch. Only
-plain values, such as numbers and texts, travel as they are.
+``client/executors/call_pickling.py`` serializes the calls. Each call has its own copy of its
+function and arguments, and each outcome is pickled separately. So a call that raises, or that
+cannot be unpickled, does not affect the other calls in its batch. Only plain values, such as
+numbers and strings, are not pickled separately.
 """
 
 from __future__ import annotations
@@ -42,32 +42,42 @@ PLAIN_TYPES = frozenset((str, bytes, int, float, bool, type(None)))
 UNPICKLABLE_RESULT = "the result of the call cannot be pickled"
 
 Buffers = list[Any]
-"""The buffers of a pickle, or the names of their files. See also :func:`with_submit_time`."""
+"""A pickle's out-of-band buffers, or their file names. See also :func:`with_submit_time`."""
 
 PackedFunction = tuple[bytes | str, Buffers, bool]
-"""A pickle or the name of its file, and whether one copy can serve all calls."""
+"""A serialized function: its pickle or file name, its buffers, and whether calls can share a copy.
+"""
 
 PackedCall = tuple[PackedFunction, tuple[Any, ...] | list[Any]]
-"""A function, and either its plain arguments, or a list: pickles of which the last has its
-arguments and keywords, their buffers, and whether they continue the function's pickle. Each pickle
-can refer to the objects of those before it."""
+"""A serialized call: a function, and either a tuple of plain arguments or a list of three values.
+
+The list contains concatenated pickles, their buffers, and whether they continue the function's
+pickle. The last pickle contains the arguments and keywords. Each pickle can refer to the objects in
+the preceding pickles.
+"""
 
 CallOutcome = Any
-"""A plain result, or a tuple: the pickled result or exception, and an exception's traceback."""
+"""A call's result if it is a plain value, or else a tuple ``(pickle, traceback)``.
+
+The pickle contains the result or the exception. The traceback is empty unless the call failed.
+"""
 
 _reusable: dict[bytes | str, Callable[..., Any]] = {}
 
 
 def count_call_bytes(call: PackedCall) -> int:
-    """Return about how many bytes a call takes in its batch."""
+    """Return the approximate size of a serialized call in its batch."""
     (function, buffers, _), arguments = call
     parts = arguments if type(arguments) is tuple else (arguments[0], *arguments[1])
     return sum(len(part) for part in (function, *buffers, *parts) if hasattr(part, "__len__"))
 
 
 def with_submit_time(call: PackedCall) -> PackedCall:
-    """Return the call with the present time after its last buffer. Unpickling never gets that far,
-    so nodes that do not expect the time can run the call too."""
+    """Return the call with the current time appended to its list of buffers.
+
+    Unpickling never reads that element, so nodes that do not expect the time can still run the
+    call.
+    """
     (source, buffers, is_reusable), arguments = call
     if type(arguments) is tuple:
         return (source, [*buffers, time.time()], is_reusable), arguments
@@ -75,19 +85,19 @@ def with_submit_time(call: PackedCall) -> PackedCall:
 
 
 def find_submit_time(call: PackedCall) -> float:
-    """Return when a call was submitted, or infinity if its client does not say."""
+    """Return the time at which a call was submitted, or infinity if the client did not send it."""
     (_, buffers, _), arguments = call
     buffers = buffers if type(arguments) is tuple else arguments[1]
     return buffers[-1] if buffers and type(buffers[-1]) is float else math.inf
 
 
 def find_definition(token: Hashable) -> Any:
-    """Stands in pickles for a function, class or module that has come with the job's functions."""
+    """Placeholder in pickles for a function, class or module that was sent in the code bundle."""
     raise pickle.UnpicklingError("only the worker of an executor can load this call")
 
 
 def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutcome:
-    """Make one call. Whatever goes wrong is part of the outcome."""
+    """Run one submitted call, and return its outcome. Errors are returned instead of raised."""
     if (with_current_memmaps := pickling.PROCESS.with_current_memmaps) is None:
         return _make_call(definitions, call)
     with with_current_memmaps(find_submit_time(call)):
@@ -95,7 +105,8 @@ def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutco
 
 
 def run_chunk(function: Callable[..., Any], items: list[Any], spreads: bool) -> list[Any]:
-    """Make the calls of a chunk of ``Pool.map``. If one fails, only its item stays in the list."""
+    """Run the calls of a ``Pool.map`` chunk. On an error, only the failed item stays in
+    ``items``."""
     rest = iter(items)
     try:
         return list(starmap(function, rest) if spreads else map(function, rest))
@@ -116,7 +127,8 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
             return _failed(error, f"in the worker, an argument of the call {problem}")
     try:
         result = function(*arguments, **keywords)
-    except BaseException as error:  # it belongs to the call's future
+    except BaseException as error:
+        # Any error except an interruption of the script is delivered through the call's future.
         if interrupts_script(error):
             raise
         return _failed(error, arguments=arguments[1] if function is run_chunk else arguments)
@@ -131,7 +143,7 @@ def _make_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOut
 def _load_call(
     definitions: Mapping[Hashable, Any], call: PackedCall, function: Any
 ) -> tuple[Callable[..., Any], Any, dict[str, Any]]:
-    """Return the function, the arguments and the keywords. ``function``: it, if it is known."""
+    """Unpickle a call's function, arguments and keywords. Pass ``function`` if already loaded."""
     (source, buffers, is_reusable), arguments = call
     if type(arguments) is list and arguments[2]:
         both = _CallUnpickler(_read(source) + arguments[0], buffers + arguments[1], definitions)
@@ -170,15 +182,18 @@ class _CallUnpickler(pickle.Unpickler):
 
 
 def _open_buffer(buffer: bytes | str) -> Any:
-    """Return memory that only this call can change: a file is mapped copy-on-write."""
+    """Return a buffer that is private to this call. A file is mapped copy-on-write."""
     if isinstance(buffer, bytes):
         return bytearray(buffer)
     return map_file(running_task().shared_files[buffer])
 
 
 def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = ()) -> CallOutcome:
-    """``problem``: what has gone wrong, unless the function itself has raised the error."""
-    # Programs catch these errors and go on, so no ``__repr__`` of theirs may run.
+    """Return the outcome of a failed call.
+
+    ``problem`` describes what went wrong. It is empty if the function itself raised the error.
+    """
+    # Programs catch these errors and continue, so avoid the side effects of a user's __repr__.
     given = shown([*arguments], RECORD_CHARACTERS_MAX, calls_repr=False)[1:].removesuffix("]")
     text = sanitize_text(f"in the call with {given}. ") if given else ""
     frames = next(iter(user_frames(error.__traceback__)), None)
@@ -198,5 +213,6 @@ def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = 
 
 
 def with_node_name(text: str) -> str:
-    """Prefix a traceback with its cluster node, which can lack a file that the script sees."""
+    """Prefix a traceback with the name of its cluster node, whose files can differ from the
+    script's."""
     return text if own_origin() == "embedded" else f"on node {pickling.PROCESS.node}, {text}"

@@ -1,8 +1,8 @@
-"""Finds the bad items of a batch that has failed in a step with ``per_item``.
+"""Finds the bad items in a batch that has failed in a step with ``per_item``.
 
-An error does not always show whether an item or the service is at fault. So the search begins with
-*probes*, which are calls for single items. Only if one succeeds, the other items are halved until
-each bad one is alone.
+An error does not always reveal whether an item or the service caused it. So the search starts with
+*probes*, which are calls for single items. Only after a probe has succeeded are the other items
+bisected, until each bad item is isolated.
 """
 
 from __future__ import annotations
@@ -19,23 +19,27 @@ from map_reduce.execution.error_text import exception_chain
 BATCH_PROBES_MAX = 4
 
 FAILED_PROBES_MAX = 8
-"""After this many without a successful call, only every fourth batch gets a probe."""
+"""After this many probes without a successful call, only every fourth batch is probed."""
 
 
 class BadItemSearch:
-    """Chooses the calls of one worker's searches.
+    """Chooses the calls with which a worker searches failed batches for their bad items.
 
     Attributes:
-        failed_probes: since the last successful call, at which the caller resets it.
+        failed_probes: the number of failed probes since the last successful call. The caller resets
+            it after a successful batch.
     """
 
     def __init__(self, retry: Retry | None) -> None:
         self.failed_probes = 0.0
-        # A retry of all exceptions says nothing about their causes.
+        # A policy that retries every exception does not tell us which errors are outages.
         self._retry = retry if retry and retry.on not in (None, Exception) else None
 
     def can_blame_item(self, error: BaseException | None) -> bool:
-        """Whether an item can have caused an error. Clients wrap the errors of connections."""
+        """Return whether a single item can have caused the error.
+
+        The whole exception chain is inspected, because client libraries wrap connection errors.
+        """
         if error is None or not is_final(error) or looks_like_outage(error, self._retry):
             return False
         return not any(
@@ -43,10 +47,11 @@ class BadItemSearch:
         )
 
     def choose_calls(self, batch: BatchCall) -> Iterator[BatchCall]:
-        """Yield calls for parts of a batch. Each needs its outcome before the next is taken."""
+        """Yield calls for subsets of a failed batch. Complete each call before taking the next."""
         rest = batch.missing.copy()
         if len(rest) == 1:
             return
+        # Each batch earns a quarter of a probe, so that probing never stops completely.
         self.failed_probes -= 0.25
         for part in rest[:: math.ceil(len(rest) / BATCH_PROBES_MAX)]:
             if self.failed_probes >= FAILED_PROBES_MAX:

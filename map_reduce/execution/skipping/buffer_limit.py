@@ -1,4 +1,4 @@
-"""Decides how many items can wait in memory until their record is known to be good."""
+"""Limits how many items are buffered in memory until their record is known to be good."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ HELD_ITEMS_MAX = 1 << 16
 HELD_BYTES_MAX = 32 << 20
 
 UNMEASURED_CHECKS = 2
-"""Most lists are complete after this many checks, which are not worth measuring the process."""
+"""Number of initial checks that do not measure the process's memory. Most buffers need no more."""
 
 
 class HoldingLimit:
-    """The limit for one list. Some objects hide their size, so it also watches the process.
+    """The size limit for one buffer of items.
+
+    The size of some objects cannot be estimated, so the growth of the process is monitored too.
 
     Args:
-        needed: how many pairs the task needs at most; None: all.
+        needed: the maximum number of pairs that the task needs, or None if it needs all of them.
     """
 
     def __init__(self, needed: int | None) -> None:
@@ -27,7 +29,7 @@ class HoldingLimit:
         self._first_bytes = 0
 
     def is_reached(self, length: int, last: Any) -> bool:
-        """Whether a list of this length, with this last item, must not grow any more."""
+        """Return whether a buffer with ``length`` items, ending with ``last``, is full."""
         if length >= self._items_max or length * estimate_bytes(last) > HELD_BYTES_MAX:
             return True
         self._checks += 1

@@ -1,12 +1,11 @@
-"""Runs the head of a map function (``skipping/record_steps.py``), and leaves out the records that
-fail.
+"""Runs the head of a map function (see ``record_steps.py``), and skips the records that fail.
 
-The items of a record wait until the record is finished. If a step raises, they are dropped, the
-record's counts are taken back, and a new stream goes on with the next record. An error that needs
-confirmation is confirmed by mapping that one record again.
+A record's items are buffered until the record has finished. If a step raises, the items are
+discarded, the record's counter increments are rolled back, and a new stream resumes at the next
+record. If an error needs confirmation, only that record is mapped again.
 
-Items that take too much memory go on without waiting (``buffer_limit.py``). If their record fails
-after that, the task has to start again with more :class:`Caution`.
+Items that take too much memory are emitted without waiting (``buffer_limit.py``). If their record
+fails after that, the task has to restart with more :class:`Caution`.
 """
 
 from __future__ import annotations
@@ -44,17 +43,18 @@ _UNREADABLE = frozenset((Undecodable, UnreadableInput))
 ItemLists = Generator[list[Any], None, None]
 
 SkipReport = Callable[[], None]
-"""Tells the attempt's filter about a bad record."""
+"""A callback that reports one bad record to the attempt's :class:`BadRecordFilter`."""
 
 
 class SkipContext(NamedTuple):
-    """What is needed to skip records in one pass over a split.
+    """The state and callbacks for skipping bad records during one pass over a split.
 
     Attributes:
-        begin_unbatched: returns the task's steps without batches.
-        is_narrow: whether rows lack columns, so that a bad one has to be read again.
-        limit: how many pairs the task needs at most; None: all.
-        note: notes each record and batch for a crash report; None if not wanted, or the head does.
+        begin_unbatched: returns the task's steps in a form that uses no batches.
+        is_narrow: whether unused columns are omitted, so that a bad row has to be reread in full.
+        limit: the maximum number of pairs that the task needs, or None if it needs all of them.
+        note: traces each record and batch for crash reports. None if tracing is off, or if the head
+            does its own tracing.
     """
 
     bad_records: BadRecordFilter
@@ -67,14 +67,15 @@ class SkipContext(NamedTuple):
 
 
 class _Run:
-    """The state of one stream of the head.
+    """The state of one stream of records through the head of a map function.
 
     Attributes:
-        wanted: the stream ends after the record that completes this many items.
-        start: where the items of the current record begin; negative if some have gone on.
-        counters: as they were before the current record.
-        bad_items: the failures of single items of the current record, which is then the last one.
-        needs_repeat: whether the current record has failed, and has to be mapped again.
+        wanted: the stream ends after the record that brings the number of items to this value.
+        start: the index of the current record's first item. Negative if some were already emitted.
+        counters: a snapshot of the user's counters from before the current record.
+        bad_items: the failures of individual items of the current record. The stream ends after a
+            record that has any.
+        needs_repeat: whether the current record has failed and has to be mapped again.
     """
 
     def __init__(self, wanted: int, is_repeat: bool = False) -> None:
@@ -89,7 +90,7 @@ class _Run:
         self.is_exhausted = False
 
     def feed(self, inputs: Iterator[Any], counters: dict[str, int]) -> Iterator[Any]:
-        """Yield the inputs, and note where the items and the counts of each begin."""
+        """Yield the inputs, recording the item offset and the counters at the start of each."""
         items = self.items
         wanted = self.wanted
         bad_items = self.bad_items
@@ -105,13 +106,13 @@ class _Run:
 
 
 class GoodRecords:
-    """Gives the items of the records for which the head does not fail.
+    """Produces the items of the records that pass the head of a map function without an error.
 
     Args:
-        report: makes a report, at once or later.
+        report: runs a callback that reports a bad record, either immediately or later.
 
     Attributes:
-        is_exhausted: whether the last call of :meth:`take` has found no further record.
+        is_exhausted: whether the last call of :meth:`take` reached the end of its inputs.
     """
 
     def __init__(
@@ -123,7 +124,8 @@ class GoodRecords:
         self._bad_records = context.bad_records
         self._report = report
         self._length = 1
-        self._run = _Run(0)  # the one that takes the inputs
+        # The run that is currently consuming the inputs.
+        self._run = _Run(0)
 
     @cached_property
     def _rereader(self) -> Rereader:
@@ -132,7 +134,7 @@ class GoodRecords:
     def inputs(
         self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]
     ) -> Iterator[Any]:
-        """Return the head's inputs for the cursor's batch, without records known to be bad."""
+        """Return the head's inputs for the cursor's batch, omitting records known to be bad."""
         values = cursor.batch.values
         inputs = zip(keys, records, strict=False) if self._steps.is_keyed else records
         has_unreadable = isinstance(values, list) and not _UNREADABLE.isdisjoint(kinds_of(values))
@@ -162,10 +164,12 @@ class GoodRecords:
         return [] if self._steps.defaults is None else [*self._steps.defaults([given])]
 
     def take(self, cursor: SplitCursor, inputs: Iterator[Any], enough: int | None) -> ItemLists:
-        """Yield the items of some records. A bad one is the last; so is one that gives ``enough``.
+        """Map the next few records, and yield lists of their items.
+
+        Mapping stops after a bad record, or once ``enough`` items have been produced.
 
         Raises:
-            UserCodeFailure: skipping a record would not help, or is not allowed.
+            UserCodeFailure: skipping the record would not help, or is not allowed.
         """
         bad_records = self._bad_records
         self.is_exhausted = False
@@ -192,10 +196,13 @@ class GoodRecords:
     def _map(
         self, cursor: SplitCursor, inputs: Iterator[Any], run: _Run, rehearses: bool
     ) -> Generator[list[Any], None, UserCodeFailure | None]:
-        """Fill ``run.items``, and yield the items that cannot wait. Returns a record's failure.
+        """Collect items in ``run.items``, yielding them early if the buffer overflows.
+
+        Returns the failure of the last record, or None if no record failed.
 
         Args:
-            rehearses: whether a record with too many items is first mapped just to see if it fails.
+            rehearses: whether a record with too many items first gets a trial run, whose items are
+                discarded, to check whether it fails.
         """
         bad_records = self._bad_records
         tracker = self._context.tracker
@@ -227,7 +234,7 @@ class GoodRecords:
                     continue
                 if rehearses:
                     _rehearse(stream, run)
-            except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
+            except BaseException as error:  # noqa: BLE001  the filter re-raises or records it
                 del stream
                 return self._fail(cursor, run, error)
             finally:
@@ -244,11 +251,13 @@ class GoodRecords:
                 return None
 
     def _fail(self, cursor: SplitCursor, run: _Run, error: BaseException) -> UserCodeFailure:
-        """Discard the items and the counts of the current record, and return its failure."""
+        """Roll back the current record's items and counters, and return its failure."""
         failure = map_failure(cursor, error)
         if isinstance(error, StepFailure):
             failure.items_lost = count_other_items(error, self._steps.counts)
-            clear_frames(error.__traceback__)  # the earlier steps end, and add up their items
+            # Clearing the frames closes the earlier steps' generators, which then update their item
+            # counts.
+            clear_frames(error.__traceback__)
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
         if run.start < 0:
@@ -265,7 +274,10 @@ class GoodRecords:
         failed: BaseException,
         items_lost: int,
     ) -> bool:
-        """See :class:`ItemSkipper`. A record that is repeated ends at once, to save calls."""
+        """Try to skip a single item, as the ``skip`` callback of an :class:`ItemSkipper`.
+
+        A record that will be mapped again is aborted immediately, to save calls.
+        """
         failure = map_failure(cursor, failed)
         failure.items_lost = items_lost
         if self._needs_repeat(cursor, run, failure):
@@ -273,7 +285,8 @@ class GoodRecords:
         return add_bad_item(skipper, run.bad_items, failure)
 
     def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
-        """Whether to map the current record again, to confirm its failure or to show it whole."""
+        """Return whether to remap the current record, to confirm its error or report all
+        columns."""
         if not (run.is_repeat or run.needs_repeat):
             record = "map", identify_record(cursor)
             is_doubtful = self._bad_records.needs_second_try(record, failure)
@@ -283,7 +296,8 @@ class GoodRecords:
     def _repeat(
         self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
     ) -> ItemLists:
-        """Map the current record again, as it was read."""
+        """Map the current record again, rereading it if it is incomplete or may have been
+        mutated."""
         inputs = iter([given])
         run = _Run(1, is_repeat=True)
         if self._context.is_narrow or can_change([given]):
@@ -297,7 +311,8 @@ class GoodRecords:
             yield run.items
             self._note_items(cursor, run, is_repeated=has_failed)
         else:
-            for count, items_out in counted:  # the first try has counted these items
+            # The first try has already counted these items.
+            for count, items_out in counted:
                 count.items_out = items_out
             self._note(cursor, failure, is_repeated=has_failed)
             yield self._list_defaults(given)
@@ -305,7 +320,8 @@ class GoodRecords:
     def _note_items(self, cursor: SplitCursor, run: _Run, is_repeated: bool) -> None:
         for failure in run.bad_items:
             failure.is_separated = True
-            # The cache leaves out a record whose error can pass, but its good items have gone on.
+            # The cache omits a record whose error can be transient. That is impossible here,
+            # because the record's good items have already been emitted.
             self._bad_records.is_storable &= failure.fault is Fault.RECORD
             self._note(cursor, failure, is_repeated)
 
@@ -322,9 +338,10 @@ class GoodRecords:
 
 
 def _rehearse(stream: Iterator[Any], run: _Run) -> None:
-    """Finish the current record, and keep none of its items."""
+    """Run the current record to its end as a trial, and discard all of its items."""
     del run.items[run.start :]
-    run.start = -1  # so the stream ends with this record
+    # A negative start makes the stream end after this record.
+    run.start = -1
     try:
         deque(stream, maxlen=0)
     finally:
@@ -332,5 +349,9 @@ def _rehearse(stream: Iterator[Any], run: _Run) -> None:
 
 
 def identify_record(cursor: SplitCursor) -> int | str:
-    """Positions shift on a node that cannot read an earlier file of the split, but names do not."""
+    """Return an identifier for the current record that is the same on every node.
+
+    Records in files are identified by name, because positions shift on a node that cannot read an
+    earlier file of the split.
+    """
     return cursor.name() if cursor.batch.path else cursor.position

@@ -1,5 +1,8 @@
-"""Tries the good items of a record with a bad one on the reducer or the encoder that gets them
-later (``client/pipeline/planning/skip_boundaries.py``). Neither has side effects."""
+"""Checks whether the good items of a partly failed record can safely be kept.
+
+The items are tested with the reducer or the encoder that will receive them later, neither of which
+has side effects. See ``client/pipeline/planning/skip_boundaries.py``.
+"""
 
 from __future__ import annotations
 
@@ -13,30 +16,34 @@ from map_reduce.execution.placed import without_place
 from map_reduce.util.user_warnings import no_warnings
 
 _TOTAL_TYPES = (Number, date, NoneType)
-"""Text is missing, since the maximum of "n/a" alone exists, but not with another row's numbers."""
+"""Types of aggregates that can be merged with the aggregates of other rows.
+
+``str`` is omitted: "n/a" alone has a maximum, but it cannot be compared with other rows' numbers.
+"""
 
 _KEY_TYPES = (*_TOTAL_TYPES, str)
 
 
 def give_plain_totals(reducer: Callable[[Any, Any], Any], pairs: list[Any]) -> bool:
-    """Whether a ready-made reducer makes totals of these pairs that any table can hold."""
+    """Return whether a built-in reducer turns these pairs into values that any table can store."""
     groups: dict[Any, list[Any]] = {}
     try:
         for key, value in pairs:
             groups.setdefault(key, []).append(value)
-        with no_warnings():  # these values are only some of their key's
+        # Suppress warnings, because these are only some of each key's values.
+        with no_warnings():
             totals = [reducer(key, values) for key, values in groups.items()]
-    except Exception:  # noqa: BLE001  a class's own + or < can raise anything
+    except Exception:  # noqa: BLE001  a user's __add__ or __lt__ can raise anything
         return False
     return _are_flat(groups, _KEY_TYPES) and _are_flat(totals, _TOTAL_TYPES)
 
 
 def can_encode(encode: Callable[[Any], Any], pairs: list[Any]) -> bool:
-    """Whether the values of these pairs can be saved."""
+    """Return whether ``encode`` accepts the values of all these pairs."""
     try:
         for _, item in pairs:
             encode(without_place(item))
-    except Exception:  # noqa: BLE001  any error of an encoder makes a bad record
+    except Exception:  # noqa: BLE001  any encoding error means that the record is bad
         return False
     return True
 
@@ -46,7 +53,8 @@ def _are_flat(values: Iterable[Any], types: tuple[type, ...]) -> bool:
 
 
 def _list_cells(value: Any) -> Iterable[Any]:
-    """A key of several columns is a tuple, and several figures are a dict."""
+    """Return the cells of a multi-column key (a tuple), of several aggregates (a dict) or a
+    scalar."""
     if isinstance(value, dict):
         return value.values()
     return value if isinstance(value, tuple) else [value]

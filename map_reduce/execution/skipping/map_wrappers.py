@@ -1,4 +1,4 @@
-"""Wraps a map function for attempts that skip bad records, or trace a crash."""
+"""Wraps a map function for attempts that skip bad records or trace a crash."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def begin_steps(function: MapCallable, has_batches: bool) -> DividedMap:
             raise RejectedPair(NO_PAIR, error) from None
 
     def head(inputs: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
-        # Pairs wait for the end of their record, and a generator can fill one list again and again.
+        # Copy pairs that are lists, because pairs are buffered until their record has finished, and
+        # a generator can reuse the same list for each pair.
         for pair in chain.from_iterable(call_each(inputs)):
             yield tuple(pair) if isinstance(pair, list) and len(pair) == 2 else pair
 
@@ -52,7 +53,7 @@ def begin_steps(function: MapCallable, has_batches: bool) -> DividedMap:
 
 
 def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
-    """Return a pair as a tuple. Raises an error if it is none, or its key is unusable."""
+    """Return a pair as a tuple. Raise an error if it is not a pair or if its key is unusable."""
     if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
         raise BadPairError
     key, value = pair
@@ -64,7 +65,7 @@ def check_pair(pair: Any, sorts: bool) -> tuple[Any, Any]:
 
 
 class TracingMap:
-    """Notes each record before it is mapped, so that a crash of the process can be traced to it."""
+    """Wraps a map function and traces each record, so that a crash can be attributed to it."""
 
     def __init__(self, function: MapCallable, cursor: SplitCursor, note: TraceRecord) -> None:
         self._function = function
@@ -79,7 +80,8 @@ class TracingMap:
 def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
     position = cursor.position
     name = cursor.name()
-    if type(record) not in (str, bytes):  # its repr is user code, which can crash too
+    # Trace the position first, because the record's repr is user code that can crash too.
+    if type(record) not in (str, bytes):
         note("map", position, name, "")
     note("map", position, name, format_value(record))
 
@@ -97,15 +99,15 @@ def trace_head(
 
 
 class CheckedHead:
-    """The head of steps without batches, which raises for a record that has an unusable pair.
+    """Wraps the head of unbatched steps, and raises at the record that produces an unusable pair.
 
-    Each key is looked up in the groups, and in a job that sorts compared with itself. So a key
-    whose own methods raise is found at its record.
+    Each key is looked up in the groups and, if the job sorts, compared with itself. So if a key's
+    own methods raise, the error is attributed to the right record.
 
     Args:
-        groups: the pairs of the earlier records.
-        pickling: whether to check that the pairs pickle.
-        note: notes each record for a crash report, if not None.
+        groups: the grouped pairs of the earlier records.
+        pickling: whether to check that the pairs can be pickled.
+        note: if not None, traces each record for crash reports.
     """
 
     def __init__(
@@ -125,7 +127,8 @@ class CheckedHead:
         self._sorts = sorts
         self._pickling = pickling
         if steps.skipper is not None:
-            steps.skipper.check = self._check  # so an item after a border fails alone
+            # After a skip boundary, an unusable pair must fail only its item, not the whole record.
+            steps.skipper.check = self._check
 
     def __call__(self, inputs: Iterable[Any]) -> Iterator[Any]:
         steps, note = self._steps, self._note
@@ -163,7 +166,7 @@ class CheckedHead:
                 raise self._cursor.failure(BadPairError, headline)
 
     def _try_keys(self, keys: list[Any]) -> None:
-        """Raise what adding these keys to the groups would raise, but do not add them."""
+        """Raise any error that adding these keys to the groups would raise, without adding them."""
         groups = self._groups
         sizes = len(groups), len(groups.irregular)
         try:

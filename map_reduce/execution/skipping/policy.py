@@ -1,23 +1,29 @@
-"""Decides which records and keys are skipped, if the job allows bad ones.
+"""Decides which records and keys are skipped, if the job allows bad records.
 
 The user's functions run inside wrappers (``single_pass.py``, ``reduce_wrappers.py``), which catch
-an exception at its record or key, report it to a :class:`BadRecordFilter`, and go on. Some faults
-are found only when the record's results have joined those of others. Then the attempt starts over
+the exception of a record or key, report it to a :class:`BadRecordFilter`, and continue. Some errors
+appear only after the record's results have been mixed with other results. The attempt then restarts
 with more :class:`Caution`.
 
-These are skipped: a record whose map raises or returns something other than pairs, or whose keys
-are unusable, or (if that is the problem) do not pickle; a line that is invalid in its encoding; a
-file, or the rest of one, that cannot be read; a key whose reduce raises or returns something that
-does not pickle; and records and keys that have ended earlier attempts with their processes, which
-are not mapped at all (``Skipping.known``). A fault of the node, such as a missing package, skips
-nothing (``execution/error_causes.py``). Errors that can have either cause need confirmation
-(``unconfirmed_failures.py``).
+The following are skipped:
 
-After a join or a ``rebalance()``, an item can fail alone
-(``execution/pipeline/separate_items.py``). Each such item is reported, but a limit counts their
-record or key once. If nothing remains of it, it is reported as one bad record or key.
+- a record whose map call raises, returns something other than pairs, or returns unusable keys;
+- a record whose pairs cannot be pickled, once pickling has made the attempt fail;
+- a line that is invalid in its encoding;
+- a file, or the remainder of a file, that cannot be read;
+- a key whose reduce call raises, or returns something that cannot be pickled;
+- a record or key that took down the process of an earlier attempt (``Skipping.known``). It is not
+  processed again.
 
-If a combiner raises for some values, nothing is skipped: reduce gets the values as they are.
+A problem with the node, such as a missing package, skips nothing (``execution/error_causes.py``).
+Errors that the record or the node can have caused need confirmation (``unconfirmed_failures.py``).
+
+After a join or a ``rebalance()``, a single item can fail independently of its record
+(``execution/pipeline/separate_items.py``). Each such item is reported, but their record or key
+counts only once against the limit. If none of its items remain, it is reported as one bad record
+or key.
+
+If a combiner raises for some values, nothing is skipped, and reduce receives the values uncombined.
 """
 
 from __future__ import annotations
@@ -48,26 +54,31 @@ from map_reduce.messages.tally import (
 )
 
 BAD_ITEMS_MAX = 10_000
-"""Bad items wait in memory for the end of their record or key. With more, that fails as a whole."""
+"""Maximum number of bad items per record or key, above which the whole record or key fails.
+
+Bad items are kept in memory until their record or key has finished.
+"""
 
 
 class Caution(IntEnum):
-    """What an attempt checks before it lets the results of a record go on."""
+    """How thoroughly an attempt checks a record before it emits the record's results."""
 
     NONE = 0
-    """That no function has raised, as long as the record's items fit in memory."""
+    """Check only that no function has raised, as long as the record's items fit in memory."""
 
     LARGE_RECORDS = 1
-    """A record with more items is mapped twice, first to see whether it fails."""
+    """If a record's items do not fit in memory, map it twice, first only to check that it succeeds.
+    """
 
     ALL = 2
-    """Also each pair and key. Each record is mapped alone, without batches."""
+    """Also check each pair and key, and map each record individually, without batches."""
 
 
 def add_bad_item(
     skipper: ItemSkipper, bad_items: list[UserCodeFailure], failure: UserCodeFailure
 ) -> bool:
-    """Add a failure to those of the items of one record or key, if its item can fail alone."""
+    """Append a failure to ``bad_items`` and return True, if its item can be skipped
+    individually."""
     if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
         return False
     if skipper.rule == "closed":
@@ -79,24 +90,24 @@ def add_bad_item(
 
 
 class BadRecordFilter:
-    """Decides and notes what one attempt skips.
+    """Decides which records and keys an attempt skips, and keeps track of them.
 
     Args:
-        skipping: the rules in the attempt's order.
+        skipping: the rules from the attempt's order.
         counters: the counters of user code.
-        file: gets all that is skipped.
-        singly_from: the number of the first record of the split that joins no batch.
+        file: receives all skipped records and keys.
+        singly_from: the number of the first record in the split that is mapped without batching.
         can_repeat: whether a record can be mapped a second time.
-        pickling: whether to check that all results of user code pickle.
-        doubts: those of the attempt, which can have several filters, one after another.
-        on_unsettled: called for a record that has failed for a reason that can pass.
-        on_failure: sees each failure of a record first, and can mark it as final or raise.
-        on_skip: gets the number of skipped records and keys, and the latest one.
+        pickling: whether to check that all results of user code can be pickled.
+        doubts: the attempt's unconfirmed failures, which its successive filters share.
+        on_unsettled: called when a record fails for a reason that can be transient.
+        on_failure: receives each failure of a record first, and can mark it as final or raise.
+        on_skip: receives the number of skipped records and keys, and the latest of them.
 
     Attributes:
-        settled: the tally as it was before the last such record, without counters.
-        is_storable: False if such a record was found after later ones had been mapped.
-        is_looking_back: whether records are searched that were mapped before.
+        settled: the tally from before the last possibly transient failure, without counters.
+        is_storable: False if such a failure was found after later records had been mapped.
+        is_looking_back: whether previously mapped records are being searched for a bad record.
     """
 
     def __init__(
@@ -132,12 +143,14 @@ class BadRecordFilter:
         self.forget()
 
     def forget(self) -> None:
-        """Forget what was skipped, since the records are mapped again."""
+        """Reset the statistics and the list of skipped records, before the records are remapped."""
         self.settled: Tally | None = None
         self.is_storable = True
         self._skipped = {"map": 0, "reduce": 0}
-        self._unconfirmed = 0  # of those; they do not count against the limit yet
-        self._further_items = 0  # of those; they never count against it
+        # Skipped records whose failures are unconfirmed do not count against the limit yet.
+        self._unconfirmed = 0
+        # Additional bad items of the same record or key never count against the limit.
+        self._further_items = 0
         self._items_lost = 0
         self._separated = 0
         self._unread_bytes = 0
@@ -148,7 +161,7 @@ class BadRecordFilter:
 
     @contextmanager
     def looking_back(self) -> Iterator[None]:
-        """Inside the ``with`` block, earlier records than the task's current one are mapped."""
+        """Mark the ``with`` block as remapping records that precede the task's current record."""
         before = self.is_looking_back
         self.is_looking_back = True
         try:
@@ -157,7 +170,7 @@ class BadRecordFilter:
             self.is_looking_back = before
 
     def known(self, phase: str, position: int) -> Suspect | None:
-        """What earlier attempts have shown about this record or key."""
+        """Return the evidence from earlier attempts that this record or key is bad, or None."""
         known = self._known.get((phase, position))
         if known is not None:
             self._note_unsettled()
@@ -169,12 +182,14 @@ class BadRecordFilter:
         self._on_unsettled()
 
     def skip(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> None:
-        """Note that a record ("map") or key ("reduce") is not in the result.
+        """Record that a record (phase "map") or key (phase "reduce") is omitted from the result.
 
         Raises:
-            UserCodeFailure: the job does not allow this many.
+            UserCodeFailure: the job's limit for bad records is exceeded.
         """
-        if isinstance(reason, Suspect):  # earlier reports can have waited for their batch
+        # Take the snapshot again, because the reports of earlier records may have been deferred
+        # until the end of their batch.
+        if isinstance(reason, Suspect):
             self.settled = self.tally(())
         is_further = isinstance(reason, UserCodeFailure) and reason.is_further_item
         self._skipped["map" if is_further else phase] += 1
@@ -204,11 +219,12 @@ class BadRecordFilter:
             )
 
     def needs_second_try(self, record: tuple[str, int | str], failure: UserCodeFailure) -> bool:
-        """Whether to confirm the failure of a record or key by trying it again at once."""
+        """Return whether to confirm the failure of a record or key by retrying it immediately."""
         return self.can_repeat and self.doubts.needs_second_try(record, failure.fault)
 
     def expect(self, failure: UserCodeFailure) -> None:
-        """Note that the current record has failed. :meth:`failed` can follow after later ones."""
+        """Announce that the current record has failed. The call of :meth:`failed` can be
+        deferred."""
         if self.can_repeat and failure.fault is not Fault.RECORD:
             self._on_unsettled()
 
@@ -221,10 +237,10 @@ class BadRecordFilter:
         is_confirmed: bool = False,
         number: int | None = None,
     ) -> None:
-        """Skip a record or key that has failed, or raise the error if that would not help.
+        """Skip a failed record or key, or re-raise its failure if skipping would not help.
 
         Args:
-            number: that of a record in its split.
+            number: the record's number within its split.
         """
         if failure.is_out_of_memory or failure.affects_whole_job:
             raise failure
@@ -240,13 +256,15 @@ class BadRecordFilter:
             self.skip(phase, failure.bad_record(), given, failure)
 
     def is_bad_file(self, path: str, error: InputError, was_read: bool) -> bool:
-        """Whether a file that cannot be read here counts as a bad record.
+        """Return whether a file that this node cannot read counts as a bad record.
 
         Args:
-            was_read: the reader passes over records that the store has sent before. It would pass
-                over a refusal among them too, and lose the rest silently. So that is raised.
+            was_read: whether the reader is skipping over records that the storage service has
+                already delivered once. A placeholder for a rejected request would be skipped along
+                with them, silently losing the rest of the file, so such an error is raised instead.
         """
-        is_stale = isinstance(error, InputChangedError)  # perhaps only this node's copy
+        # The change may affect only this node's copy of the file.
+        is_stale = isinstance(error, InputChangedError)
         fault = Fault.RESOURCE if is_stale else classify_library_error(error)
         if was_read and fault is not Fault.RECORD:
             raise error
@@ -254,11 +272,11 @@ class BadRecordFilter:
         return self.doubts.is_bad(("file", path), fault, error)
 
     def snapshot_counters(self) -> dict[str, int]:
-        """A copy of the counters, for :meth:`restore_counters`."""
+        """Return a copy of the user's counters, for :meth:`restore_counters`."""
         return dict(self.counters)
 
     def restore_counters(self, before: dict[str, int]) -> None:
-        """Restore the counters to an earlier copy."""
+        """Restore the user's counters from a snapshot."""
         self.counters.clear()
         self.counters.update(before)
 

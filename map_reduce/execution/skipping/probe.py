@@ -1,7 +1,7 @@
-"""Maps only the doubtful records of a task, to see whether they fail on this node too.
+"""Remaps only the records with unconfirmed failures, to check whether they fail on this node too.
 
-A probe makes no output, and uses neither the cache nor the job's writer. It ends at the first
-record that does not confirm its error, because the whole task then has to run again
+A probe produces no output, and uses neither the cache nor the job's writer. It stops at the first
+record whose failure is not confirmed, because the whole task then has to run again
 (``scheduling/jobs/bad_record_evidence.py``).
 """
 
@@ -38,10 +38,10 @@ def probe_records(
     tracker: ProgressTracker,
     gauge: SpillGauge,
 ) -> Probed:
-    """Map each of the records with these numbers alone, and return those that fail again.
+    """Map each of the given records individually, and return those that fail again.
 
     Args:
-        block: the file with the bytes of the split, if it is a block.
+        block: the file that contains the split's bytes, if the split is a block.
 
     Raises:
         InputError: the split cannot be read.
@@ -77,7 +77,7 @@ def _select(
 def _find_doubtful_fault(
     steps: DividedMap, cursor: SplitCursor, key: Any, record: Any
 ) -> Fault | None:
-    """Map the current record. Returns None unless it fails with a doubtful error."""
+    """Map the current record. If it raises an error that needs confirmation, return the cause."""
     if type(record) in (Undecodable, UnreadableInput):
         return None
     try:

@@ -1,7 +1,7 @@
 """Writes all records and keys that an attempt skips to a file.
 
-When the attempt has succeeded, its node stores the file as a block of the job, and names that in
-the attempt's tally. So the records count exactly if the attempt's output does.
+If the attempt succeeds, its node stores the file as a block of the job, and adds the block's name
+to the attempt's tally. So the skipped records count if and only if the attempt's output does.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class TaskInput(NamedTuple):
-    """The arguments of a call of map or reduce, and for map their origin."""
+    """The arguments of a map or reduce call. For a map call, this includes the record's origin."""
 
     key: Any
     value: Any
@@ -33,13 +33,14 @@ class TaskInput(NamedTuple):
 
 
 SkipReason = UserCodeFailure | Suspect | None
-"""An error; what earlier attempts have shown; or None for a record that could not be read."""
+"""Why a record is skipped: its error, evidence from earlier attempts, or None if it is unreadable.
+"""
 
 
 class BadRecordFile:
-    """The file of one attempt. It is created with its first record. Methods raise OSError.
+    """The file of an attempt's skipped records, created on the first write. Methods raise OSError.
 
-    An attempt with a cache has several pieces; any other is one piece.
+    The file has one section per partial output. Only an attempt with a cache has several sections.
     """
 
     def __init__(self, output: Path) -> None:
@@ -57,7 +58,7 @@ class BadRecordFile:
         return self._file
 
     def add(self, phase: str, bad: BadRecord, given: TaskInput, reason: SkipReason) -> str:
-        """Write a record ("map") or key ("reduce"). Returns the name of its error's class."""
+        """Write a skipped record or key, and return the class name of its error."""
         from map_reduce.pickling import skipped_records
 
         skipped = _describe(phase, bad, given, reason)
@@ -68,12 +69,13 @@ class BadRecordFile:
         self._piece_start = 0 if self._file is None else self._file.tell()
 
     def restart_piece(self) -> None:
-        """Forget the records of the current piece, which is mapped again."""
+        """Discard the skipped records of the current partial output, before it is mapped again."""
         if self._file is not None:
             self._file.truncate(self._file.seek(self._piece_start))
 
     def append_piece_to(self, entry: Path, count: int) -> int:
-        """Append the first records of the current piece to a file. Returns their size."""
+        """Append the partial output's first ``count`` skipped records to a file. Return their
+        size."""
         if not count:
             return 0
         from map_reduce.pickling import skipped_records
@@ -87,10 +89,11 @@ class BadRecordFile:
         return size_bytes
 
     def restore(self, entry: LocalEntry, start: int, count: int, *, has_other_tokens: bool) -> None:
-        """Add the records of an entry of the cache.
+        """Copy the skipped records from a cache entry into this file.
 
         Args:
-            has_other_tokens: whether its pickles name the script's classes as an earlier run did.
+            has_other_tokens: whether the entry's pickles refer to the script's classes by the
+                tokens of an earlier run.
         """
         if not count:
             return
@@ -107,7 +110,7 @@ class BadRecordFile:
                     self._opened().write(frame)
 
     def hand_over(self, take: Callable[[str, Path], None], suffix: str = "") -> None:
-        """Give the file to the node, if it has records. Later records go to a new one."""
+        """Pass the file to the node unless it is empty. Later records are written to a new file."""
         if self._file is not None and self._file.tell():
             self._file.close()
             self._file = None

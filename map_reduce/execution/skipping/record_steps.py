@@ -1,12 +1,12 @@
-"""Divides a map function into the parts between which a bad record's items can be discarded.
+"""Divides a map function into sections, between which a bad record's items can be discarded.
 
 ::
 
     records ─▶ head ─▶ items ─▶ batched ─▶ items ─▶ rest ─▶ pairs
 
-Each item of the *head* comes from one record. The *batched* steps begin with the first
-``map_batches``, so their items come from several. The *rest* only packs items into lists for a
-later stage, and cannot fail. Most map functions have only a head.
+Each item that the *head* produces comes from a single record. The *batched* steps start at the
+first ``map_batches``, so their items come from several records. The *rest* only packs items into
+lists for a later stage, and cannot fail. Most map functions have only a head.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ SEPARATION_ADVICE = (
 
 
 class StepCount:
-    """How many items a step has passed on, in the streams that have ended.
+    """Counts the items that a step has emitted. The count is updated when a stream ends.
 
     Attributes:
-        latest: how many items a ``flat_map`` has made of the item that it got last, so far.
-        has_moved: set when a call of its function begins. The watcher thread clears it, and starts
-            the time limit again.
-        generator_s: how long the generator of its current call has run, without later steps.
+        latest: the number of items that a ``flat_map`` has produced from its current input so far.
+        has_moved: set when a call of the step's function starts. The watcher thread clears it and
+            restarts the timeout.
+        generator_s: the time spent in the current call's generator, excluding later steps.
     """
 
     def __init__(self, label: StepLabel) -> None:
@@ -46,27 +46,28 @@ class StepCount:
 
 
 def count_other_items(failed: StepFailure, counts: tuple[StepCount, ...]) -> int:
-    """Return how many items, at least, the steps before the failed one have made besides."""
+    """Return a lower bound for the other items that the steps before the failed step produced."""
     numbers = [count.label.number for count in counts]
     before = numbers.index(failed.label.number) if failed.label.number in numbers else 0
     return sum(max(0, count.latest - 1) for count in counts[:before])
 
 
 class ItemSkipper:
-    """Connects the borders among some steps (``execution/pipeline/separate_items.py``) with the
-    loop that runs these steps, which sets the attributes.
+    """Connects the skip boundaries in a chain of steps to the loop that runs these steps.
+
+    The loop sets the attributes. See ``execution/pipeline/separate_items.py``.
 
     Args:
-        border: the label of the first of them. All have the same rule.
-        accepts: tells whether the good pairs of a record with a bad item can stay.
+        border: the label of the first boundary. All boundaries have the same rule.
+        accepts: decides whether the good pairs of a record with a bad item can be kept.
 
     Attributes:
-        skip: gets the error of an item, and how many other items are lost with it. It returns
-            whether the item is skipped; if not, its whole record or key fails.
-        check: raises UserCodeFailure if the pairs of an item are unusable. It is slow, so only
-            an attempt that has met such a pair has it.
-        counters: those of user code.
-        limit: how many pairs the task needs at most; None: all.
+        skip: receives an item's error and the number of other items that are lost with it. Returns
+            True if the item is skipped, or False if its whole record or key has to fail.
+        check: raises UserCodeFailure if an item's pairs are unusable. It is slow, so it is set only
+            after the attempt has encountered such a pair.
+        counters: the counters of user code.
+        limit: the maximum number of pairs that the task needs, or None if it needs all of them.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class ItemSkipper:
         self.limit: int | None = None
 
     def keeps(self, pairs: list[Any]) -> bool:
-        """Whether these pairs, the good ones of a record or key with a bad item, go on."""
+        """Return whether to keep the good pairs of a record or key that has a bad item."""
         if pairs and not self._accepts(pairs):
             self.warn_of_whole_record()
             return False
@@ -99,11 +100,11 @@ class ItemSkipper:
 
 
 class Batcher(NamedTuple):
-    """A step that holds items until it has a batch.
+    """A step that buffers items until it has a full batch.
 
     Attributes:
-        get_held: returns the list of these items. Clearing it discards them.
-        run: returns what the step and those after it make of a batch.
+        get_held: returns the list of buffered items. Clearing the list discards them.
+        run: passes a batch through this step and all later steps, and returns their results.
     """
 
     size: int
@@ -119,16 +120,16 @@ class Batcher(NamedTuple):
 
 
 class DividedMap(NamedTuple):
-    """The parts of a map function for one task.
+    """The sections of a map function for one task: the head, the batched steps and the rest.
 
     Attributes:
-        is_keyed: whether the head takes (key, record) pairs, and not only records.
-        end: returns the last pairs, after the batchers have been flushed.
-        batchers: those among the batched steps, in their order.
-        packs: whether the rest makes the pairs, and does not get them.
-        counts: those of the head and the batched steps, in their order.
-        skipper: that of the head's borders.
-        defaults: takes the place of the head for a bad record, if its step has ``default=``.
+        is_keyed: whether the head takes (key, record) pairs instead of bare records.
+        end: returns the final pairs, after the batchers have been flushed.
+        batchers: the batched steps that buffer items, in order.
+        packs: whether the rest builds the pairs from items, instead of receiving pairs.
+        counts: the item counts of the head's steps and the batched steps, in order.
+        skipper: skips single items at the head's skip boundaries.
+        defaults: replaces the head for a bad record, if the step has ``default=``.
     """
 
     head: ItemStream
@@ -143,14 +144,17 @@ class DividedMap(NamedTuple):
     defaults: ItemStream | None = None
 
     def flush(self) -> Iterator[Any]:
-        """Return what the batched steps make of all items that they hold."""
+        """Run all incomplete batches, and return an iterator over their results."""
         return chain.from_iterable(map(Batcher.flush, self.batchers))
 
 
 class DivisibleMap(PerTask):
-    """A map function that consists of steps."""
+    """A map function that consists of steps, and can be divided into a :class:`DividedMap`."""
 
     def begin_steps(self, has_batches: bool) -> DividedMap:
-        """Return the parts for the next task. Without batches, each ``map_batches`` gets one item
-        at a time, and belongs to the head."""
+        """Return the sections of the function for the next task.
+
+        If ``has_batches`` is False, each ``map_batches`` receives one item at a time and is part of
+        the head.
+        """
         raise NotImplementedError

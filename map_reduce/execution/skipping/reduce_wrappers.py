@@ -1,7 +1,7 @@
-"""Wraps a reduce function for attempts that have to treat each key by itself.
+"""Wraps a reduce function for attempts that have to handle each key individually.
 
-Another attempt finds a key again by its hash, not by its number: the order in which keys are
-reduced depends on what had to go to disk.
+Keys are identified across attempts by their hash, not by their number, because the order in which
+keys are reduced depends on what was spilled to disk.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from map_reduce.messages.tally import Suspect
 ReduceCallable = Callable[[Any, list[Any]], Any]
 
 SKIPPED: Any = object()
-"""The result of a key that is skipped."""
+"""Sentinel that is returned in place of the result of a skipped key."""
 
 
 FLATTENED_AT_A_TIME = 1 << 12
 
 
 class FlatteningReduce:
-    """Hands each of the results of a key to the writer, as they come. Returns nothing."""
+    """Wraps a reduce function that returns an iterable, and streams its results to the writer."""
 
     def __init__(self, function: ReduceCallable, results: ResultWriter) -> None:
         self._function = function
@@ -57,7 +57,7 @@ class FlatteningReduce:
 
 
 class TracingReduce:
-    """Notes each key before it is reduced, so that a crash of the process can be traced to it."""
+    """Wraps a reduce function and traces each key, so that a crash can be attributed to it."""
 
     def __init__(
         self, function: ReduceCallable, tracker: ProgressTracker, note: TraceRecord
@@ -68,22 +68,24 @@ class TracingReduce:
 
     def __call__(self, key: Any, values: list[Any]) -> Any:
         position = key_position(key)
-        if type(key) not in PLAIN:  # its repr is user code, which can crash too
+        # Trace the key's number first, because its repr is user code that can crash too.
+        if type(key) not in PLAIN:
             self._note("reduce", position, f"key number {self._tracker.records - 1}", "")
         self._note("reduce", position, describe_key(key), "")
         return self._function(key, values)
 
 
 class SkippingReduce:
-    """Returns :data:`SKIPPED` for a bad key instead of raising an error, and takes back what it has
-    counted.
+    """Wraps a reduce function, and returns :data:`SKIPPED` for a bad key instead of raising.
+
+    The counter increments of a bad key are rolled back.
 
     Args:
-        note: ends the note of a :class:`TracingReduce`, if there is one.
-        step: the step of a pipeline that reduces.
+        note: clears the crash trace of a :class:`TracingReduce`, if there is one.
+        step: the pipeline step that reduces.
         flattens: whether the function returns any number of results. If there are many, they are
-            handed on unfinished, and a later error makes the attempt start over.
-        skipper: that of the borders among the function's steps.
+            emitted before the key has finished, and a later error restarts the attempt.
+        skipper: skips single items at the skip boundaries among the function's steps.
     """
 
     def __init__(
@@ -96,8 +98,10 @@ class SkippingReduce:
         skipper: ItemSkipper | None = None,
     ) -> None:
         self._skipper = skipper
-        self._bad_items: list[UserCodeFailure] = []  # of the last try
-        self._repeated_key = 0  # the number of the last key that needed a second try
+        # The failures of individual items in the most recent try.
+        self._bad_items: list[UserCodeFailure] = []
+        # The number of the last key that needed a second try.
+        self._repeated_key = 0
         self._streams = flattens and bad_records.caution is not Caution.ALL
         self._keys = 0
         self._step = step
@@ -131,7 +135,7 @@ class SkippingReduce:
         return SKIPPED
 
     def _needs_repeat(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
-        """Whether the current key gets a second try, with this copy of its values."""
+        """Return whether to retry the current key, with ``original`` as the copy of its values."""
         is_doubtful = self._bad_records.needs_second_try(("reduce", key_position(key)), failure)
         if original is None:
             return False
@@ -142,14 +146,14 @@ class SkippingReduce:
     def _report_items(self, key: Any, values: list[Any]) -> None:
         for failure in self._bad_items:
             failure.is_separated = True
-            # A copy of the group for each of its items would take quadratic room.
+            # Store the values only once, since a copy for each bad item would take quadratic space.
             given = TaskInput(key, None) if failure.is_further_item else _task_input(key, values)
             self._bad_records.failed("reduce", key_position(key), failure, given)
 
     def _call_with_borders(
         self, skipper: ItemSkipper, key: Any, values: list[Any], original: list[Any] | None
     ) -> Iterable[Any]:
-        """Return the results of a key without its bad items. Raises if nothing else remains."""
+        """Return a key's results without its bad items. Raise if there are only bad items."""
 
         def skip(failed: BaseException, items_lost: int) -> bool:
             failure = reduce_failure(key, values, "", failed, self._step)
@@ -173,7 +177,8 @@ class SkippingReduce:
     def _try(
         self, key: Any, values: list[Any], original: list[Any] | None = None
     ) -> tuple[Any, UserCodeFailure | None]:
-        """Return the result of a key, or its failure. ``original`` is for a second try."""
+        """Reduce a key, and return ``(result, failure)``. ``original`` keeps the values for a
+        retry."""
         bad_records = self._bad_records
         counters = bad_records.counters.copy()
         try:
@@ -190,7 +195,7 @@ class SkippingReduce:
             result = read_iterator(result)
             if bad_records.pickling:
                 _check_pickling(key, result)
-        except BaseException as error:  # noqa: BLE001  the filter raises it or notes it
+        except BaseException as error:  # noqa: BLE001  the filter re-raises or records it
             bad_records.restore_counters(counters)
             return None, reduce_failure(key, values, "", error, self._step)
         finally:
@@ -206,7 +211,7 @@ def _check_pickling(key: Any, result: Any) -> None:
 
 
 def _task_input(key: Any, values: list[Any]) -> TaskInput:
-    """Return the arguments of reduce, without values that are read from a disk as they are used."""
+    """Return the arguments of a reduce call, omitting values that are streamed from disk."""
     return TaskInput(key, values if isinstance(values, list) else None)
 
 
@@ -217,7 +222,7 @@ def reduce_failure(
     original: BaseException | None = None,
     step: StepLabel | None = None,
 ) -> UserCodeFailure:
-    """Return a failure of reduce at this key. With ``values``, the call can be replayed."""
+    """Return the failure of a reduce call for ``key``. With ``values``, it can be replayed."""
     if isinstance(original, UserCodeFailure):
         return original
     where = describe_key(key)
@@ -243,13 +248,15 @@ def reduce_failure(
 
 
 def key_position(key: Any) -> int:
-    """Return the number by which another attempt finds the key again. It is almost unique."""
+    """Return an almost unique hash by which other attempts can identify the key."""
     (hashed,) = hash_keys((key,), plain=False)
     return hashed & sys.maxsize
 
 
 def _is_same_key(known: Suspect, key: Any) -> bool:
-    """Return whether this is the suspect's key, and not another with the same hash. That can only
-    be checked if the key's text is the same in every process."""
+    """Return whether ``key`` is the suspect's key, rather than a hash collision.
+
+    A collision can be detected only if the key's repr is the same in every process.
+    """
     where = sanitize_text(describe_key(key))
     return not are_plain([key]) or f"{known.bad.where}, in ".startswith(f"{where}, in ")

@@ -1,4 +1,4 @@
-"""Reads single records of a split again, since the user's functions can have changed them."""
+"""Rereads individual records of a split, because the user's functions may have mutated them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from map_reduce.messages.splits import Split
 
 
 class Rereader:
-    """A second reader of a split. It reads the split only once if records are asked for in order.
+    """A second reader for a split. If records are requested in order, it reads the split only once.
 
     Args:
         read: returns the batches of the split, with all columns.
-        sizer: gives the most records that a cursor hands out at a time.
+        sizer: provides the maximum number of records that a cursor yields at a time.
     """
 
     def __init__(
@@ -31,7 +31,8 @@ class Rereader:
         step: StepLabel | None,
         sizer: BatchSizer,
     ) -> None:
-        from map_reduce.execution.cache.reader import ResumingReader  # late: it loads the readers
+        # Imported lazily, because it loads the file readers.
+        from map_reduce.execution.cache.reader import ResumingReader
 
         self._split = split
         self._tracker = tracker
@@ -49,7 +50,8 @@ class Rereader:
         return cursor, cursor.read(self._sizer)
 
     def _read_up_to(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield no batch after the one with the last record, which the next call can need."""
+        """Yield batches up to the one with record ``last - 1``, which the next read can need
+        again."""
         records = 0
         for batch in self._read(first):
             self._tracker.is_alive = True

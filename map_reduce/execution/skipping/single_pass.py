@@ -1,13 +1,13 @@
-"""Maps the records of a split in one pass, and leaves out all that was made from the bad ones.
+"""Maps the records of a split in one pass, and discards all output of the bad records.
 
-Only the items of good records leave the head (``good_records.py``), so batches stay full. But an
-error in a batch, or after one, does not tell which record is bad. So the results of the batched
-steps wait until no batcher holds an item. The records since the last such moment are a *group*,
-which is usually one batch. If a batched step raises, the group's results and counts are dropped,
-and its records are read again and searched: batch by batch if it has several, then one by one.
+The head emits only the items of good records (``good_records.py``), so batches stay full. However,
+an error in or after a batched step does not identify a record. So the results of the batched steps
+are buffered until no batcher holds an item. The records since the last such moment form a *group*,
+which is usually one batch. If a batched step raises, the group's results and counts are discarded.
+Its records are then reread and searched: batch by batch if there are several, and then one by one.
 
-If a group ends the process, the node starts the attempt again (``workers/crashes.py``). From that
-group on, its records are then mapped one by one, so that the next crash names the bad one.
+If a group crashes the process, the node restarts the attempt (``workers/crashes.py``). From that
+group on, the records are mapped one by one, so that the next crash identifies the bad record.
 """
 
 from __future__ import annotations
@@ -41,11 +41,12 @@ from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
 
 WAITING_REPORTS_MAX = 100
-"""How many bad records of a group can wait for its end, so that all are reported in order."""
+"""Maximum number of bad records whose reports are deferred until their group ends, to keep order.
+"""
 
 
 def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
-    """Return the map function of a task that skips bad records. Only its stream can be used."""
+    """Return the map function for a task that skips bad records. Only use its ``stream``."""
     kind = _Unbatched if steps.batched is None else _Batched
     source, rest = kind(steps, context), steps.rest or iter
 
@@ -60,14 +61,15 @@ def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContex
 
 
 class _Unbatched:
-    """Gives the results of steps among which none has batches."""
+    """Produces the results of the good records, for a map function that has no batched steps."""
 
     def __init__(self, steps: DividedMap, context: SkipContext) -> None:
         self._context = context
         self._good = GoodRecords(steps, context, self._report)
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
-        """Yield the results that are certain after the records of the cursor's batch."""
+        """Map the records of the cursor's batch, and yield the results that are known to be
+        good."""
         inputs = self._good.inputs(cursor, keys, records)
         while not self._must_stop(cursor):
             yield from self._advance(cursor, inputs)
@@ -76,7 +78,7 @@ class _Unbatched:
                 return
 
     def finish(self, cursor: SplitCursor) -> ItemLists:
-        """Yield the results that are left after the last record."""
+        """Yield the results that are still buffered after the last record."""
         yield from ()
 
     def _must_stop(self, cursor: SplitCursor) -> bool:
@@ -90,11 +92,11 @@ class _Unbatched:
 
 
 class _Batched(_Unbatched):
-    """Gives the results of steps with batches, group by group.
+    """Produces the results of the good records group by group, for a function with batched steps.
 
     Args:
-        ends_groups: whether to end a group as soon as it has a batch, even if that leaves some
-            batches incomplete.
+        ends_groups: whether to end a group as soon as it has filled one batch, even if that leaves
+            other batches incomplete.
     """
 
     def __init__(self, steps: DividedMap, context: SkipContext, ends_groups: bool = False) -> None:
@@ -103,7 +105,8 @@ class _Batched(_Unbatched):
         self._bad_records = context.bad_records
         self._ends_groups = ends_groups or context.bad_records.caution > Caution.NONE
         self._reports: list[SkipReport] = []
-        self._group: range | None = None  # the numbers of its records
+        # The numbers of the records in the current group.
+        self._group: range | None = None
 
     @cached_property
     def _rereader(self) -> Rereader:
@@ -134,7 +137,8 @@ class _Batched(_Unbatched):
         self._items_in = 0
         self._results: list[Any] = []
         self._limit = HoldingLimit(self._context.limit)
-        self._has_escaped = False  # whether some of its results or reports have gone on
+        # Whether any of the group's results or reports have already been emitted.
+        self._has_escaped = False
         self._counters = self._bad_records.snapshot_counters()
         self._items_out = [count.items_out for count in self._steps.counts]
 
@@ -151,7 +155,7 @@ class _Batched(_Unbatched):
             report()
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
-        """Take the records that fill the next batch, and run it."""
+        """Consume enough records to fill the next batch, and run that batch."""
         steps, first, is_good = self._steps, self._steps.batchers[0], True
         assert steps.batched is not None
         assert self._group is not None
@@ -171,8 +175,10 @@ class _Batched(_Unbatched):
     def _collect(
         self, cursor: SplitCursor, run: Callable[[], Iterable[Any]]
     ) -> Generator[list[Any], None, bool]:
-        """Keep the results of batched steps, or yield those that cannot wait. Returns False if a
-        step has failed."""
+        """Buffer the results of the batched steps, yielding them early if the buffer overflows.
+
+        Returns False if a step has failed.
+        """
         assert self._group is not None
         if (note := self._context.note) is not None:
             note(BATCH_PHASE, self._group.start, "a batch", "")
@@ -190,7 +196,9 @@ class _Batched(_Unbatched):
                 results += islice(stream, length)
             except StepFailure as error:
                 failure = map_failure(cursor, error)
-                clear_frames(error.__traceback__)  # the steps end before their counts are reset
+                # Close the steps' generators now, so that they do not update their counts after the
+                # rollback.
+                clear_frames(error.__traceback__)
                 self._raise_if_final(failure)
                 return False
             if len(results) < count + length:
@@ -198,7 +206,8 @@ class _Batched(_Unbatched):
             length = choose_length(results[count:], start_s)
 
     def _raise_if_final(self, failure: UserCodeFailure) -> None:
-        # A batch that is out of memory is searched too: only a single record can be skipped.
+        # A batch that runs out of memory is searched too, because only a single record can be
+        # skipped.
         if failure.affects_whole_job:
             raise failure
         if self._has_escaped:
@@ -215,7 +224,7 @@ class _Batched(_Unbatched):
         self._begin_group(self._group.stop)
 
     def _take_back(self) -> None:
-        """Discard all that the group's records have made."""
+        """Roll back the results, reports and counters of the current group."""
         self._results = []
         self._reports = []
         self._bad_records.restore_counters(self._counters)
@@ -225,7 +234,7 @@ class _Batched(_Unbatched):
             count.items_out = items_out
 
     def _search(self, group: range) -> ItemLists:
-        """Yield the results of the good records of a group."""
+        """Remap a failed group in smaller units, and yield the results of its good records."""
         has_several = not self._ends_groups and self._items_in > self._steps.batchers[0].size
         context = self._context._replace(is_narrow=False)
         self._ends_groups = True
@@ -234,5 +243,6 @@ class _Batched(_Unbatched):
         with self._bad_records.looking_back():
             for keys, records in batches:
                 yield from source.map(cursor, keys, records)
-                deque(keys, maxlen=0)  # keys that are left would tell the cursor of an early end
+                # Exhaust the keys, or the cursor would assume that mapping has stopped early.
+                deque(keys, maxlen=0)
             yield from source.finish(cursor)

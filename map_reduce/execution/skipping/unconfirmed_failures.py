@@ -1,10 +1,11 @@
-"""Collects the records of one attempt whose errors need confirmation by other attempts.
+"""Collects the records of an attempt whose failures need confirmation by other attempts.
 
-If a record raises an OSError, for example, the cause can be the record, the process or the node.
-If there is no other node, a second try of the record confirms the error, provided that the process
-still works afterwards. Otherwise the attempt continues without the record, so that one pass finds
-all such records, and reports their identifiers: with its output if probes can confirm them
-(``probe.py``), and else as a failure.
+Some errors, such as an OSError, can be caused by the record, the process or the node. If there is
+no other node, a second try of the record confirms the failure, provided that the process still
+works afterwards. Otherwise the attempt continues without the record, so that one pass finds all
+such records, and then reports their identifiers. They are reported along with the output if probes
+can confirm them (``probe.py``), and otherwise as a failure of the attempt.
+
 The master decides which of them can be skipped (``scheduling/jobs/bad_record_evidence.py``).
 """
 
@@ -19,19 +20,25 @@ from map_reduce.pickling import PROCESS
 from map_reduce.util.job_local import is_in_script
 
 STREAK_MAX = 4
-"""If more neighbouring records fail twice, their process can be at fault, as with a connection that
-it has lost. Then another attempt tries them in a new process."""
+"""Maximum number of consecutive records that can fail twice before the process is suspected.
+
+The process may have lost a connection, for example. Another attempt then retries the records in a
+new process.
+"""
 
 PROBED_MAX = 10_000
-"""With more doubtful records, the node is probably at fault, so the output is not kept."""
+"""Maximum number of unconfirmed failures for which the attempt's output is kept.
+
+With more failures, the node is probably the cause.
+"""
 
 
 class UnconfirmedRecords(Exception):
-    """The attempt's output lacks records that are not known to be bad.
+    """Raised when an attempt's output is missing records whose failures are unconfirmed.
 
     Attributes:
         first: the error of the first such record.
-        doubtful: the identifiers of all doubtful records; empty if there are too many.
+        doubtful: the identifiers of all such records. Empty if there are too many.
         is_local: whether any of the errors can depend on the node.
     """
 
@@ -44,7 +51,8 @@ class UnconfirmedRecords(Exception):
         self.is_local = is_local
 
     def failed(self, attempt: AttemptId, node: str, rest: Rest | None) -> Failed:
-        """The attempt's outcome. ``rest``: the records that it has given back."""
+        """Return the attempt's outcome. ``rest`` describes the records that the attempt
+        released."""
         if isinstance(self.first, UserCodeFailure):
             failure = self.first.failure(attempt, node)
         else:
@@ -53,42 +61,45 @@ class UnconfirmedRecords(Exception):
 
 
 class DoubtfulRecords:
-    """The doubtful records of one attempt.
+    """Tracks the unconfirmed failures of one attempt.
 
     Attributes:
-        has_bad_file: whether a file was not read for a reason that can pass.
-        keeps_output: whether the output is of use if probes confirm the doubtful records.
+        has_bad_file: whether a file was unreadable for a reason that can be transient.
+        keeps_output: whether the output can be used if probes confirm the failures.
     """
 
     def __init__(self, skipping: Skipping) -> None:
         self._confirmed = frozenset(skipping.confirmed)
         self._has_other_nodes = skipping.has_other_nodes
         self._doubtful: dict[int, None] = {}
-        self._numbers: set[int] = set()  # of the doubtful records, while the output is kept
+        # The numbers of the records to probe. They are collected only while the output is kept.
+        self._numbers: set[int] = set()
         self._first: UserCodeFailure | MapReduceError | None = None
         self._is_local = False
-        self._streak = range(0)  # the latest neighbouring records that have failed twice
-        # By phase, the first records that have failed twice since the last result.
+        # The latest run of consecutive records that have failed twice.
+        self._streak = range(0)
+        # For each phase, the first few records that have failed twice since the last success.
         self._trailing: dict[str, list[tuple[int | str, UserCodeFailure, int]]] = {}
         self._has_results = False
         self.has_bad_file = False
         self.keeps_output = skipping.keeps_output
 
     def needs_second_try(self, record: tuple[str, int | str], fault: Fault) -> bool:
-        """Whether a second try in this attempt can confirm the error of a record."""
-        # Other errors get none: it would repeat the bill and the side effects of a bad record.
+        """Return whether a second try within this attempt can confirm a record's failure."""
+        # Only temporary errors are retried, because a retry repeats the cost and the side effects
+        # of a bad record.
         is_open = fault.is_temporary and hash(record) not in self._confirmed
         return is_open and not (self._has_other_nodes or is_in_script())
 
     def note_result(self, phase: str) -> None:
-        """Note that the process still works, so that it has not caused the failures so far."""
+        """Record a success, which shows that the process did not cause the earlier failures."""
         self._has_results = True
         self._trailing.pop(phase, None)
 
     def confirms(
         self, phase: str, record: int | str, failure: UserCodeFailure, number: int
     ) -> bool:
-        """Whether it is proof enough that the record or key of this number has failed twice."""
+        """Return whether a second failure of this record or key is enough to confirm it as bad."""
         fault = failure.fault
         if self._has_other_nodes or fault is not Fault.ENVIRONMENT:
             return fault is Fault.TEMPORARY and not self._has_other_nodes
@@ -105,23 +116,25 @@ class DoubtfulRecords:
         error: UserCodeFailure | MapReduceError,
         number: int | None = None,
     ) -> bool:
-        """Whether a record that has failed counts as bad. If not, it needs confirmation.
+        """Return True if a failed record counts as bad, or False if it needs confirmation.
 
         Args:
-            record: identifies the record in every attempt, on every node.
-            number: the record's number in its split; None for a key or a file.
+            record: identifies the record in every attempt and on every node.
+            number: the record's number within its split, or None for a key or a file.
 
         Raises:
-            UserCodeFailure, MapReduceError: ``error``, if the node is at fault.
-            UnconfirmedRecords: there are too many doubtful records.
+            UserCodeFailure, MapReduceError: ``error`` itself, if the node has caused it.
+            UnconfirmedRecords: there are too many unconfirmed failures.
         """
         if fault is Fault.NODE:
             raise error
-        if is_in_script():  # there is no other process to try
+        # In inline mode, there is no other process that could confirm the failure.
+        if is_in_script():
             return True
         if fault is Fault.RECORD or (fault is Fault.RESOURCE and not self._has_other_nodes):
             return True
-        identifier = hash(record)  # all worker processes have the same hash seed
+        # The hash is stable across attempts, because all workers use the same hash seed.
+        identifier = hash(record)
         self._doubtful[identifier] = None
         if number is None or len(self._doubtful) > PROBED_MAX:
             self.keeps_output = False
@@ -137,23 +150,25 @@ class DoubtfulRecords:
 
     @property
     def are_confirmed(self) -> bool:
-        """Whether all records that were passed over count as bad."""
+        """Whether all records that the attempt has omitted are confirmed to be bad."""
         return self._first is None
 
     def check(self) -> None:
-        """Raise UnconfirmedRecords if a record was passed over that does not count as bad."""
+        """Raise UnconfirmedRecords if the attempt has omitted a record that is not confirmed
+        bad."""
         if self._first is not None:
             raise UnconfirmedRecords(self._first, tuple(self._doubtful), self._is_local)
 
     def conclude(self, attempt: AttemptId, node: str) -> Unconfirmed | None:
-        """Return what probes must confirm before the attempt's output counts, if anything.
+        """Return the failures that probes must confirm before the output counts, or None.
 
         Raises:
-            UnconfirmedRecords: probes cannot confirm it.
+            UnconfirmedRecords: there are unconfirmed failures that probes cannot confirm.
         """
         for phase, trailing in self._trailing.items():
             can_probe = self.keeps_output and phase == "map"
-            # Without probes, good records run again. Only a value that can break is worth that.
+            # Without probes, confirmation reruns the good records too. After a success, that is
+            # worthwhile only if the process holds a per-worker value, which may have broken.
             if can_probe or not self._has_results or PROCESS.holds_values:
                 for record, failure, number in trailing:
                     self.is_bad(
