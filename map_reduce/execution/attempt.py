@@ -163,14 +163,14 @@ def run_attempt(
         # Check all files up front, so that no function is called for records that another node will
         # then map again.
         if not has_files_of(order.work.split):
-            lack = Failure(ClusterError.__name__, f"node {node} does not see the input")
-            return Failed(lack, retry=True, lacks_files=True), None
+            missing = Failure(ClusterError.__name__, f"node {node} does not see the input")
+            return Failed(missing, retry=True, lacks_files=True), None
     tracker.window = create_window(order.work)
     if isinstance(order.work, MapWork | WholeWork) and order.work.has_idle_slots:
         tracker.has_idle_slots = True
     if order.search is not None:
         tracker.window.rest = order.search.rest
-    advice = memory_advice(order.rules.memory_mb_max)
+    memory_hint = memory_advice(order.rules.memory_mb_max)
     run_next = partial(run_attempt, tracker=tracker, functions=functions, node=node)
     try:
         if isinstance(order.work, CountWork):
@@ -204,13 +204,13 @@ def run_attempt(
         is_out_of_memory = failure.is_out_of_memory
         if is_out_of_memory:
             release_frames(failure)
-        failed = failure.failed(attempt, node, advice if is_out_of_memory else "")
+        failed = failure.failed(attempt, node, memory_hint if is_out_of_memory else "")
         if isinstance(order.work, MapWork):
             failed = replace(failed, record=order.work.first + tracker.records - 1)
     except SetUpAborted as aborted:
         failed = describe_set_up_failure(attempt, node, aborted.text, is_local=False)
-    except UnconfirmedRecords as doubts:
-        failed = doubts.failed(attempt, node, tracker.window.rest)
+    except UnconfirmedRecords as unconfirmed:
+        failed = unconfirmed.failed(attempt, node, tracker.window.rest)
     except UnusableSources as unusable:
         assert isinstance(order.work, ReduceWork)
         sources = order.work.sources
@@ -224,7 +224,7 @@ def run_attempt(
         headline = "MemoryError: the task's data does not fit in memory"
         too_large = UserCodeFailure(kind, "", headline, error)
         too_large.name_step(functions.step)
-        failed = too_large.failed(attempt, node, advice)
+        failed = too_large.failed(attempt, node, memory_hint)
     except OSError as error:
         text = (
             f"cannot read or write a file of the task: {error}\n"
@@ -367,10 +367,12 @@ class _Attempt:
         from map_reduce.execution.calls.partial_outputs import hand_over_piece
 
         assert isinstance(self._work, MapWork)
-        tracker, doubts, bytes_in = self._tracker, self._doubts, 0
+        tracker = self._tracker
+        unconfirmed = self._doubts
+        bytes_in = 0
         start = first = self._work.first
         self._reader = cached_reader.ResumingReader()
-        calls.can_end_piece = lambda: doubts is None or doubts.are_confirmed
+        calls.can_end_piece = lambda: unconfirmed is None or unconfirmed.are_confirmed
         while True:
             output, path = self._map_once()
             assert output.kept is not None
@@ -379,13 +381,13 @@ class _Attempt:
             output = replace(output, kept=replace(output.kept, part=part))
             if not end:
                 return output, path
-            if doubts is not None:
-                doubts.check()
+            if unconfirmed is not None:
+                unconfirmed.check()
             # Only the last output reports time and memory, and it does so for the whole attempt.
             counts = replace(output.counts, user_s=0.0, memory_bytes_max=0)
-            piece = self._finish(calls.add_to(replace(output, counts=counts)), path)
+            partial_output = self._finish(calls.add_to(replace(output, counts=counts)), path)
             self._bad_file.hand_over(tracker.on_entry, f"-{first}")
-            hand_over_piece(piece, self._output, path is not None, tracker.on_entry)
+            hand_over_piece(partial_output, self._output, path is not None, tracker.on_entry)
             first = end
             bytes_in = bytes_in + counts.bytes_in
             self._work = replace(self._work, first=first)
@@ -483,10 +485,10 @@ class _Attempt:
             return self._run_work()
         except Exception as error:
             kind = ReduceError if isinstance(self._work, ReduceWork) else MapError
-            fault = to_key_failure(error, kind)
-            if fault is None:
+            failure = to_key_failure(error, kind)
+            if failure is None:
                 raise
-            raise fault from error
+            raise failure from error
 
     def _run_work(self) -> tuple[Outcome, Path | None]:
         work = self._work
@@ -564,7 +566,9 @@ class _Attempt:
         return self._map_phase(work, spiller).run(on_restart=self._restart)
 
     def _map_phase(self, work: MapWork | WholeWork, spiller: Spiller) -> MapPhase:
-        functions, tracker, block = self._functions, self._tracker, self._local.split
+        functions = self._functions
+        tracker = self._tracker
+        block = self._local.split
         checks = self._note, self._bad_records
         return MapPhase(work, block, functions, tracker, spiller, *checks, self._reader)
 
@@ -618,7 +622,9 @@ class _Attempt:
 
     @contextmanager
     def _reduce_task(self) -> Iterator[ReducePhase]:
-        functions, tracker, folder = self._functions, self._tracker, self._output.parent
+        functions = self._functions
+        tracker = self._tracker
+        folder = self._output.parent
         if functions.open_writer is None:
             writer = create_result_writer(
                 functions.reduce, self._output, digests=self._local.digests

@@ -115,11 +115,11 @@ def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
 
 
 def _with_origins(
-    positions: range, places: list[tuple[str, str, int]], items: list[Any], bytes_in: int
+    positions: range, origins: list[tuple[str, str, int]], items: list[Any], bytes_in: int
 ) -> Iterator[Batch]:
-    """Yield stored items as if they were read from the places from which they have come."""
+    """Yield stored items in batches that carry their original files and record numbers."""
     first = 0
-    for (path, unit), neighbours in groupby(places, itemgetter(0, 1)):
+    for (path, unit), neighbours in groupby(origins, itemgetter(0, 1)):
         numbers = [number for _, _, number in neighbours]
         same = slice(first, first + len(numbers))
         yield Batch(positions[same], numbers, items[same], bytes_in, path, unit=unit)

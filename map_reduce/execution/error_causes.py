@@ -179,9 +179,9 @@ def _classify_one(error: BaseException) -> Fault:
         return Fault.RESOURCE
     if isinstance(error, OSError):
         status = _http_status(error)
-        is_answer = status is not None and status not in _ACCESS_DENIED
+        is_response = status is not None and status not in _ACCESS_DENIED
         is_damaged = type(error).__name__ in _DAMAGED_DATA_CLASSES
-        return Fault.TEMPORARY if is_answer or is_damaged else Fault.ENVIRONMENT
+        return Fault.TEMPORARY if is_response or is_damaged else Fault.ENVIRONMENT
     if isinstance(error, MemoryError):
         return Fault.ENVIRONMENT
     is_missing = (

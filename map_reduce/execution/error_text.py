@@ -107,8 +107,8 @@ def memory_advice(memory_mb_max: int) -> str:
             f"the worker process can use {memory_mb_max} MiB; the limit is "
             "Options(memory_mb_max=…) or the node's MR_WORKER_MEMORY_MB_MAX, whichever is lower"
         )
-    cure = hints.raise_memory() or "use a machine with more memory"
-    return f"{cure}, or give the node fewer slots (MR_SLOTS)"
+    remedy = hints.raise_memory() or "use a machine with more memory"
+    return f"{remedy}, or give the node fewer slots (MR_SLOTS)"
 
 
 def explain_limit(error: BaseException | None) -> str:

@@ -131,7 +131,8 @@ class UserCodeFailure(Exception):
         """Attribute the failure to a pipeline step, unless it already has a step."""
         if step is not None and self.step is None and self.kind is not BadRecordsError:
             detail = self.where.removeprefix("in reduce, ").removeprefix("from map, ")
-            self.step, self.where = step, f"in {step.text}{', ' if detail else ''}{detail}"
+            self.step = step
+            self.where = f"in {step.text}{', ' if detail else ''}{detail}"
 
     @property
     def fault(self) -> Fault:

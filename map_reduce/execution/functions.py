@@ -132,9 +132,9 @@ def load_functions(
                 f"the variable {name!r} holds {MANAGER_OBJECT}"
             ) from error.__cause__
         is_missing = isinstance(error.__cause__, ImportError | AttributeError)
-        advice = "" if is_missing else ": create it inside the function instead"
+        hint = "" if is_missing else ": create it inside the function instead"
         raise FunctionError(
-            f"{error}. That is the value of the variable {name!r}{advice}"
+            f"{error}. That is the value of the variable {name!r}{hint}"
         ) from error.__cause__
     except MemoryError as error:
         release_frames(error)

@@ -227,8 +227,8 @@ class ProgressTracker:
         earlier = self._earlier[1]
         if not batch.length:
             return earlier + batch.bytes_in
-        share = (batch.position() + 1) / batch.length
-        return earlier + batch.bytes_before + int(share * (batch.bytes_in - batch.bytes_before))
+        fraction = (batch.position() + 1) / batch.length
+        return earlier + batch.bytes_before + int(fraction * (batch.bytes_in - batch.bytes_before))
 
     @property
     def current(self) -> str:

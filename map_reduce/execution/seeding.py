@@ -185,12 +185,13 @@ def seeded_set_up(name: str) -> Iterator[list[Any]]:
     if own.seed is None:
         yield values
         return
-    is_alone = own.concurrent_watch is None  # other calls must not lose their states
-    with _own_numbers(f"the set-up {name}") if is_alone else nullcontext():
+    # Reseeding would disturb the generator states of calls that are running concurrently.
+    is_serial = own.concurrent_watch is None
+    with _own_numbers(f"the set-up {name}") if is_serial else nullcontext():
         yield values
     used = (own.carried | own.common).values()
-    made = _find_named(name, values).items()
-    own.add({key: generator for key, generator in made if generator not in used})
+    created = _find_named(name, values).items()
+    own.add({key: generator for key, generator in created if generator not in used})
 
 
 @contextmanager

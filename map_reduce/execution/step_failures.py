@@ -51,10 +51,10 @@ class BorderLabel(StepLabel):
 
     @classmethod
     def with_rule(cls, label: StepLabel, rule: BorderRule, is_requested: bool) -> BorderLabel:
-        border = cls(*label)
-        border.rule = rule
-        border.is_requested = is_requested
-        return border
+        boundary = cls(*label)
+        boundary.rule = rule
+        boundary.is_requested = is_requested
+        return boundary
 
     def can_reuse(self, *, has_all_good_items: bool, has_separated_items: bool) -> bool:
         """Return whether a cached output with bad records is valid under this boundary's rule."""
@@ -91,8 +91,8 @@ class StepFailure(Exception):
                     f"\n  the row spells this column {own!r}; use that name, or put "
                     f"rename({{{own!r}: {name!r}}}) before this step"
                 )
-        lacks_arguments = isinstance(error, TypeError) and "required positional" in str(error)
-        if not lacks_arguments or user_frames(error.__traceback__):
+        misses_arguments = isinstance(error, TypeError) and "required positional" in str(error)
+        if not misses_arguments or user_frames(error.__traceback__):
             return ""
         return (
             "\n  the function of a step is called with one argument, the item; for a pair, write "

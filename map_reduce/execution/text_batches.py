@@ -84,8 +84,8 @@ def read_text_chunks(split: Split, block: Path | None) -> Iterator[TextChunk | N
     bytes_before = 0
     for part in files_in_split(split):
         for text in read_text_streams(part):
-            place = describe_line_base(part, text.path)
-            yield from _chunk_text(text.lines(), text.pieces, place, text.first_line, bytes_before)
+            source = describe_line_base(part, text.path)
+            yield from _chunk_text(text.lines(), text.pieces, source, text.first_line, bytes_before)
         bytes_before += part.end - part.start
 
 
@@ -180,7 +180,9 @@ def _read_files(
                 text = next(texts, None)
                 if text is None:
                     break
-                path, next_line, has_started = text.path, text.first_line, True
+                path = text.path
+                next_line = text.first_line
+                has_started = True
                 lines = text.lines(keep_bad=keep_bad)
                 for numbers, records, bytes_in in _read_records(
                     lines, text.pieces, text.first_line, wanted
@@ -188,7 +190,8 @@ def _read_files(
                     positions = range(position, position + len(records))
                     read = bytes_before + bytes_in
                     yield _new_batch(positions, numbers, records, read, path, split.format)
-                    next_line, position = numbers[-1] + 1, positions.stop
+                    next_line = numbers[-1] + 1
+                    position = positions.stop
             except InputError as error:
                 if not keep_bad or _breaks_next_split(split):
                     raise

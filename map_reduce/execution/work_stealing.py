@@ -272,17 +272,18 @@ class RecordWindow:
             if 0 < start <= end:
                 self._first_bytes = read.bytes_at(start)
             while start < end:
-                cut = end if sizer is None else min(end, start + sizer.size)
-                yield RecordRange(self._cut(batch, read, start, cut), start, end, read)
+                stop = end if sizer is None else min(end, start + sizer.size)
+                yield RecordRange(self._cut(batch, read, start, stop), start, end, read)
                 if self._is_cut:
                     # The next partial output resumes within this batch.
                     return
-                start = cut - self._left.given_back
+                start = stop - self._left.given_back
                 if self._last is not None:
                     end = min(end, self._last - read.number)
 
     def _timed(self, batches: Iterator[Batch]) -> Iterator[Batch]:
-        self._reading_s, since_s = 0.0, time.monotonic()
+        self._reading_s = 0.0
+        since_s = time.monotonic()
         for batch in batches:
             self._reading_s += time.monotonic() - since_s
             yield batch
@@ -461,27 +462,29 @@ class RecordWindow:
             is_cheap = self._reading_s <= max(CHEAP_READING_S, spent_s)
             if is_preempted and is_cheap and math.isfinite(patience_s):
                 patience_s = 0.0
+            # Keep the records that complete the current batch, unless they are too slow.
             filling = -started % self.batch_records
-            together = self.batch_records
+            granularity = self.batch_records
             if filling and spent_s / started * min(filling, left) > FILLING_S_MAX:
-                if spent_s < FILLING_S_MAX:  # the first record can have loaded a model
+                # Do not judge too early, because the first record may have loaded a model.
+                if spent_s < FILLING_S_MAX:
                     return None
                 filling = 0
-                together = 1
+                granularity = 1
             left = max(0, left - filling)
             is_due = is_full and started and left and math.isfinite(patience_s)
             is_due = is_due or should_give_back(
                 spent_s, started, left, patience_s, current_record_s
             )
-            is_unnoticed = together == self.batch_records and not self.shows_borders
-            may_share = has_idle_slots and math.isfinite(patience_s) and is_unnoticed
+            preserves_results = granularity == self.batch_records and not self.shows_borders
+            may_share = has_idle_slots and math.isfinite(patience_s) and preserves_results
             if not (
                 is_due or (may_share and is_worth_sharing(spent_s, started, left, self._reading_s))
             ):
                 return None
             last = self._last
             taken = self._take_unbegun(part)
-            taken += (self._first - read.number - taken) % together
+            taken += (self._first - read.number - taken) % granularity
             self._last = first = read.number + taken
             # The last batch has started since the check above, so there is nothing to release.
             if last is not None and first > last:
@@ -489,7 +492,7 @@ class RecordWindow:
                 return None
             self.rest = Rest(
                 first=first,
-                known=first + max(0, part.end - taken) // together * together,
+                known=first + max(0, part.end - taken) // granularity * granularity,
                 kept_bytes=self._bytes_before + read.bytes_at(taken) - self._first_bytes,
                 record_s=spent_s / started,
                 read_s=max(0.0, self._start_s - self._created_s),

@@ -209,10 +209,10 @@ class CachedAttempt:
         """Return whether a cache entry contains the output that this attempt would produce."""
         if self._work.again and name.combiner == ADDED_UP:
             return False
-        border = self._functions.border
-        if border is None or not name.has_skipped:
+        boundary = self._functions.border
+        if boundary is None or not name.has_skipped:
             return True
-        return border.can_reuse(
+        return boundary.can_reuse(
             has_all_good_items=summary.border_rule == "open",
             has_separated_items=summary.tally.separated > 0,
         )
@@ -255,9 +255,8 @@ class CachedAttempt:
             bytes_in=counts.bytes_in,
             spilled_bytes=counts.spilled_bytes,
         )
-        end = (
-            None if window.last is None or first + counts.records_in < window.last else window.last
-        )
+        has_reached_end = window.last is None or first + counts.records_in < window.last
+        end = None if has_reached_end else window.last
         self._store(piece, path, first, end, has_sums)
         return end
 
@@ -286,13 +285,13 @@ class CachedAttempt:
         name = OutputName(first, last, partitions, combiner, has_skipped, place)
         sizes = counts.bytes_out, self._usual_partitions, records, counts.bytes_in
         bad_bytes = self._bad_file.append_piece_to(path, tally.records_skipped)
-        border = self._functions.border
+        boundary = self._functions.border
         summary = OutputSummary(
             *sizes,
             tally.without_frames(),
             self._cache.tokens,
             bad_bytes,
-            "" if border is None else border.rule,
+            "" if boundary is None else boundary.rule,
         )
         append_summary(path, summary)
         self._tracker.on_entry(f"{self._prefix}{name}", path)

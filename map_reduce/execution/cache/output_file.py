@@ -81,9 +81,9 @@ def read_summary(entry: LocalEntry) -> OutputSummary | None:
             summary = msgpack_decoder(OutputSummary).decode(file.read(length))
     except (OSError, *NOT_DECODABLE):
         return None
-    lacks_bad_records = summary.tally.records_skipped and not summary.bad_bytes
-    is_whole = summary.size_bytes + summary.bad_bytes == start and not lacks_bad_records
-    return summary if is_whole else None
+    misses_bad_records = summary.tally.records_skipped and not summary.bad_bytes
+    is_complete = summary.size_bytes + summary.bad_bytes == start and not misses_bad_records
+    return summary if is_complete else None
 
 
 def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:

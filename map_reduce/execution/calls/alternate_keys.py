@@ -68,9 +68,9 @@ def _list_places(values: list[Decimal]) -> list[int | None]:
     if own in FILE_PLACES:
         needed = max(_count_places(value.normalize(_EXACT)) for value in values)
         return [*range(needed, own)]
-    roomy: list[int | None] = [places for places in FILE_PLACES if places > own]
+    larger: list[int | None] = [places for places in FILE_PLACES if places > own]
     is_uint64 = not own and 1 << 63 <= max(values) < 1 << 64
-    return [*roomy[:1], _AS_INTS] if is_uint64 else roomy[:1]
+    return [*larger[:1], _AS_INTS] if is_uint64 else larger[:1]
 
 
 def _count_places(value: Decimal) -> int:

@@ -332,10 +332,10 @@ class AttemptCalls:
             self._end_piece_if_due(number + 1)
         if call.error is not None:
             if isinstance(call, BatchCall) and len(call.parts) > 1 and self._order.skipping:
-                advice = SEPARATION_ADVICE if self._managed.fails_whole else _NO_SEARCH
+                hint = SEPARATION_ADVICE if self._managed.fails_whole else _NO_SEARCH
                 warn(
                     f"{self._calls.limits.step}: a batch of {len(call.parts):,} items failed as a "
-                    f"whole, and each such batch is one bad record. {advice}",
+                    f"whole, and each such batch is one bad record. {hint}",
                     subject="a whole batch",
                 )
             self._extra_failed += call.length - 1
@@ -430,7 +430,8 @@ class AttemptCalls:
         )
         self._records_kept = 0.0
         self._extra_failed = 0
-        self._started, self._retried = status.started, status.retried
+        self._started = status.started
+        self._retried = status.retried
         self._counts.clear()
         self._answers = UsedAnswers()
         return replace(output, counts=counts, tally=tally, streak=self._streak)

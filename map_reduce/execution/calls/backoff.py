@@ -15,6 +15,6 @@ _random = random.Random()
 
 def choose_wait_s(retry: Retry, failures: int, error: BaseException) -> float:
     """Return the delay after ``failures`` failed calls, the last of which raised ``error``."""
-    grown_s = min(retry.backoff_s * 2.0 ** min(failures - 1, 64), retry.backoff_s_max)
-    varied_s = grown_s * _random.uniform(1 - JITTER, 1 + JITTER)
-    return min(max(varied_s, read_retry_after_s(error)), retry.backoff_s_max)
+    backoff_s = min(retry.backoff_s * 2.0 ** min(failures - 1, 64), retry.backoff_s_max)
+    jittered_s = backoff_s * _random.uniform(1 - JITTER, 1 + JITTER)
+    return min(max(jittered_s, read_retry_after_s(error)), retry.backoff_s_max)

@@ -33,7 +33,8 @@ class BatchCall(RecordCall):
     def ask_for(self, missing: list[RecordCall]) -> bool:
         """Restrict the call to the ``missing`` parts. Return True if that makes the call
         unnecessary."""
-        self.missing, self.item = missing, [part.item for part in missing]
+        self.missing = missing
+        self.item = [part.item for part in missing]
         if not missing:
             self.conclude([], None)
             self.is_cached = all(part.is_cached for part in self.parts)
@@ -59,7 +60,8 @@ class BatchCall(RecordCall):
     def split_result(self, whole: RecordCall) -> bool:
         """Adopt the batch result that a run without ``per_item`` cached. Return whether it is
         valid."""
-        self.counters, self.needs_origin = whole.counters, whole.needs_origin
+        self.counters = whole.counters
+        self.needs_origin = whole.needs_origin
         self.conclude(whole.result, None)
         self.is_cached = self.error is None
         self.error = None
@@ -76,14 +78,16 @@ class BatchCall(RecordCall):
             return
         try:
             results = self._list_results(result)
-        except Exception as wrong:  # noqa: BLE001  it is the outcome of the batch
-            self.error = wrong
+        except Exception as invalid:  # noqa: BLE001  any error becomes the batch's outcome
+            self.error = invalid
             return
         for index, (part, own) in enumerate(zip(self.missing, results, strict=True)):
             if part.is_restored:
                 continue
-            part.result, part.needs_origin = own, self.needs_origin
-            part.counters = {  # equal shares, which add up to the amount
+            part.result = own
+            part.needs_origin = self.needs_origin
+            # Distribute each counter evenly, so that the parts add up to the exact amount.
+            part.counters = {
                 name: (amount + index) // len(results) for name, amount in self.counters.items()
             }
         self.result = [part.result for part in self.parts]

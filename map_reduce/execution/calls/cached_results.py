@@ -85,31 +85,31 @@ class AnswerLookup:
         keys = [question.key for question in questions]
         stored = self._find(keys)
         targets = {
-            place: replace(key, digest=row.pickled)
-            for place, (key, row) in enumerate(zip(keys, stored, strict=False))
+            index: replace(key, digest=row.pickled)
+            for index, (key, row) in enumerate(zip(keys, stored, strict=False))
             if row is not None and is_script_digest(key.digest)
         }
         linked = dict(
             zip(targets, self._find([*targets.values()]) if targets else (), strict=False)
         )
         found: list[FoundAnswer | None] = []
-        for place, (key, row) in enumerate(zip(keys, stored, strict=False)):
-            if row is None or place not in targets:
+        for index, (key, row) in enumerate(zip(keys, stored, strict=False)):
+            if row is None or index not in targets:
                 found.append(self._load(key, row))
-            elif place in linked:
-                answer = self._load(targets[place], linked[place])
-                found.append(answer or self._follow_other_links(key, row))
+            elif index in linked:
+                result = self._load(targets[index], linked[index])
+                found.append(result or self._follow_other_links(key, row))
             else:
                 break
         others = [
-            (place, replace(question.key, digest=digest))
-            for place, (question, answer) in enumerate(zip(questions, found, strict=False))
-            if answer is None and not is_script_digest(question.key.digest)
+            (index, replace(question.key, digest=digest))
+            for index, (question, result) in enumerate(zip(questions, found, strict=False))
+            if result is None and not is_script_digest(question.key.digest)
             for digest in self._list_other_digests(question)
         ]
         keys = [key for _, key in others]
-        for (place, key), own in zip(others, self._find_all(keys), strict=True):
-            found[place] = found[place] or self._load(key, own)
+        for (index, key), own in zip(others, self._find_all(keys), strict=True):
+            found[index] = found[index] or self._load(key, own)
         return found
 
     def _list_other_digests(self, question: Question) -> Iterator[bytes]:
@@ -137,8 +137,8 @@ class AnswerLookup:
             if link.pickled not in tried:
                 tried.add(link.pickled)
                 target = replace(key, digest=link.pickled, rejected=())
-                if (answer := self._load(target, self._find([target])[0])) is not None:
-                    return answer
+                if (result := self._load(target, self._find([target])[0])) is not None:
+                    return result
         return None
 
     def _find_all(self, keys: Sequence[AnswerKey]) -> Iterator[StoredAnswer | None]:

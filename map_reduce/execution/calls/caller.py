@@ -74,11 +74,13 @@ class CallRunner:
         self._is_ending = False
 
     def status(self) -> CallStatus:
-        allowance = self._allowance[0]  # first: the numbers that follow must not be older
-        started = self._started  # so a record that waits is not one of these calls
+        # Read the quota first, so that the counts below are not older than the quota.
+        quota = self._allowance[0]
+        # Read this before `_waiting`, so that a waiting record is never also counted as started.
+        started = self._started
         admitted = len(self._admitted)
         return CallStatus(
-            allowance,
+            quota,
             admitted=admitted,
             in_flight=self._in_flight,
             waiting=self._waiting,
@@ -133,8 +135,8 @@ class CallRunner:
         await self._changed.wait()
         self._changed.clear()
         now_s = time.monotonic()
-        pace_per_s = self._allowance[0].pace_per_s * len(self._admitted)
-        self._paced.advance(pace_per_s * (now_s - self._paced_s))
+        turns_per_s = self._allowance[0].pace_per_s * len(self._admitted)
+        self._paced.advance(turns_per_s * (now_s - self._paced_s))
         self._paced_s = now_s
 
     def _end_wait(self) -> None:
@@ -213,10 +215,10 @@ class CallRunner:
 
     def _usable_allowance(self) -> tuple[Allowance, float]:
         """Return the quota and the time it was received. An exhausted quota has a rate of zero."""
-        allowance, arrived_s = self._allowance
-        if allowance.total is not None and self._started >= allowance.total:
-            return Allowance(rate_per_s=0.0), arrived_s
-        return allowance, arrived_s
+        quota, received_s = self._allowance
+        if quota.total is not None and self._started >= quota.total:
+            return Allowance(rate_per_s=0.0), received_s
+        return quota, received_s
 
     def _retry_wait_s(self, error: BaseException, failures: int) -> float | None:
         """Return the delay before the next retry, or None if the call should not be retried."""

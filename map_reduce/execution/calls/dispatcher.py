@@ -164,21 +164,21 @@ class Dispatcher(CallRunner):
         elif not self._managed.fails_whole and self._search.can_blame_item(call.raised):
             # Under calls_max, a search could use up the calls that later batches need.
             if self._rules.allowance.total is None:
-                for some in self._search.choose_calls(call):
-                    # A bad item has had its retries in the whole batch.
-                    if not await self._call(some, self._search.can_blame_item):
+                for subset in self._search.choose_calls(call):
+                    # Do not retry a bad item, because the whole batch has already been retried.
+                    if not await self._call(subset, self._search.can_blame_item):
                         return False
-                    self._keep(some, call)
+                    self._keep(subset, call)
             call.keep_good_parts()
         return True
 
-    def _keep(self, some: BatchCall, batch: BatchCall) -> None:
-        """Store the answers of a search at once, so that a stop does not lose them."""
-        if some.error is None and some.digest:
-            for row in some.to_rows():
+    def _keep(self, subset: BatchCall, batch: BatchCall) -> None:
+        """Journal the results for a subset of a batch immediately, so that they survive a stop."""
+        if subset.error is None and subset.digest:
+            for row in subset.to_rows():
                 self._journal.add(row)
-        batch.printed += some.printed
-        batch.size_bytes += some.size_bytes
+        batch.printed += subset.printed
+        batch.size_bytes += subset.size_bytes
 
     def _deliver(self, call: RecordCall) -> None:
         for row in call.to_rows():

@@ -67,11 +67,11 @@ class _CallClock:
     @contextmanager
     def paused(self) -> Iterator[None]:
         self._pauses.append(None)
-        began_s = time.monotonic()
+        paused_s = time.monotonic()
         try:
             yield
         finally:
-            self._since_s += time.monotonic() - began_s
+            self._since_s += time.monotonic() - paused_s
             self._pauses.pop()
 
     @property
@@ -147,7 +147,8 @@ class Invoker:
     ) -> ResultOrError:
         """Call a function in a copy of the current context. An iterator result becomes a list."""
         if function is not self._function:
-            self._function, self._is_async = function, is_async(function)
+            self._function = function
+            self._is_async = is_async(function)
         clock = _CallClock(timeout_s)
         with using_clock_pause(clock.paused):
             if self._is_async:

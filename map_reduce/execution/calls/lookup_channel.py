@@ -47,9 +47,9 @@ def build_reply(find: FindAnswers, request: bytes) -> list[bytes]:
 def _share_tokens(answers: list[StoredAnswer | None]) -> _Reply:
     indexes: dict[ObjectTokens, int] = {}
     shared: list[tuple[StoredAnswer, int] | None] = [None] * len(answers)
-    for place, one in enumerate(answers):
+    for position, one in enumerate(answers):
         if one is not None:
-            shared[place] = replace(one, tokens=()), indexes.setdefault(one.tokens, len(indexes))
+            shared[position] = replace(one, tokens=()), indexes.setdefault(one.tokens, len(indexes))
     return _Reply(shared, list(indexes))
 
 

@@ -134,7 +134,8 @@ class RecordCall:
         self.result, self.error = (None, outcome) if row.has_failed else (outcome, None)
         self.counters = row.counters
         self.is_restored = True
-        self.needs_origin, self.answer_id = row.needs_origin, row.answer_id
+        self.needs_origin = row.needs_origin
+        self.answer_id = row.answer_id
         self.size_bytes += len(row.pickled)
         # The node filters out the lines that an earlier attempt has already printed.
         self.printed = [(name, text.decode(errors="surrogatepass")) for name, text in row.printed]
@@ -142,11 +143,13 @@ class RecordCall:
 
     def take_answer(self, found: FoundAnswer) -> None:
         """Set the outcome to a result that was found in the cache."""
-        self.result, stored = found.result, found.stored
+        self.result = found.result
+        stored = found.stored
         self.counters = stored.counters
         self.is_cached = True
         self.is_restored = True
-        self.needs_origin, self.answer_id = stored.needs_origin, stored.id
+        self.needs_origin = stored.needs_origin
+        self.answer_id = stored.id
         self.size_bytes += len(stored.pickled)
 
 

@@ -43,7 +43,8 @@ class PieceCutter:
         self.begin_piece(records.start)
 
     def begin_piece(self, first: int) -> None:
-        self._end_min, self._due_s = first + 1, time.monotonic() + PIECE_S
+        self._end_min = first + 1
+        self._due_s = time.monotonic() + PIECE_S
         if self._pieces_left <= self._even_pieces:
             self._end_min = first + (self._records.stop - first) // (self._pieces_left + 1)
 

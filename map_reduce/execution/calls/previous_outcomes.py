@@ -88,11 +88,11 @@ class EarlierCalls:
         questions: list[Question] = []
         searches = deque(self._search_journals(call, questions) for call in calls)
         calls.clear()
-        answers = self._look_up(questions)
+        results = self._look_up(questions)
         while searches:
             search = searches.popleft()
             for missing in search.missing:
-                if (found := next(answers, None)) is not None:
+                if (found := next(results, None)) is not None:
                     missing.take_answer(found)
             if search.by_item:
                 self._complete_batch(search)
@@ -159,9 +159,9 @@ class EarlierCalls:
         """Yield the cached result or None for each query. Yield nothing if the cache is empty."""
         first = 0
         while self._lookup is not None and first < len(questions):
-            answers = self._lookup.look_up(questions[first : first + QUESTIONS_MAX])
-            first += len(answers)
-            yield from answers
+            results = self._lookup.look_up(questions[first : first + QUESTIONS_MAX])
+            first += len(results)
+            yield from results
 
 
 def _count(occurrences: dict[bytes, int], digest: bytes) -> int:

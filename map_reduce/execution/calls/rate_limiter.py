@@ -33,23 +33,23 @@ class Pacer:
         receipt."""
         async with self._queue:
             clock = asyncio.get_running_loop().time
-            asked_s = clock()
+            requested_s = clock()
             while True:
-                allowance, arrived_s = get_allowance()
+                quota, received_s = get_allowance()
                 now_s = clock()
-                due_s = self._due_s(allowance, asked_s)
-                has_lease = time.monotonic() - arrived_s <= allowance.lease_s
+                due_s = self._due_s(quota, requested_s)
+                has_lease = time.monotonic() - received_s <= quota.lease_s
                 if has_lease and now_s >= due_s:
                     self._last_s = max(due_s, now_s - CATCH_UP_S)
                     return
                 await asyncio.sleep(min(CHECK_S, due_s - now_s) if has_lease else CHECK_S)
 
-    def _due_s(self, allowance: Allowance, asked_s: float) -> float:
-        if allowance.rate_per_s <= 0:
+    def _due_s(self, quota: Allowance, requested_s: float) -> float:
+        if quota.rate_per_s <= 0:
             return math.inf
         if self._last_s is None:
-            return asked_s + allowance.delay_s
-        return self._last_s + 1 / allowance.rate_per_s
+            return requested_s + quota.delay_s
+        return self._last_s + 1 / quota.rate_per_s
 
 
 class PacedQueue:

@@ -277,11 +277,11 @@ class _LaneCaller(CallRunner):
 
     def _tell_news(self) -> bool:
         """Send the responses that are due, and return whether the call stream should continue."""
-        allowance, arrived_s = self._allowance = self._tracker.allowance or self._allowance
+        quota, received_s = self._allowance = self._tracker.allowance or self._allowance
         now_s = time.monotonic()
         outbox = self._outbox
         self._is_ending |= self._is_single and self._tracker.is_stopped
-        can_call = now_s - arrived_s <= allowance.lease_s and not self._is_ending
+        can_call = now_s - received_s <= quota.lease_s and not self._is_ending
         outbox.is_closing |= self._tracker.is_preempted or self._is_ending
         if outbox.is_closing or not can_call:
             self._give_back()

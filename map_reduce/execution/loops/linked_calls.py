@@ -141,15 +141,15 @@ class CallLinker:
         lookup = cached_results.AnswerLookup(
             find, digester, self._tokens, pickle.loads, self._digester
         )
-        questions = [
+        queries = [
             cached_results.Question(AnswerKey(digest, call.origin_digest), values)
             for call, digest, values in wanted
         ]
-        while questions:
-            answers = lookup.look_up(questions)
-            for (call, _, _), found in zip(wanted, answers, strict=False):
+        while queries:
+            results = lookup.look_up(queries)
+            for (call, _, _), found in zip(wanted, results, strict=False):
                 if found is not None:
                     call.take_answer(found)
                     # The result may have been found under the digest of another form of the item.
                     call.digest = found.digest
-            del wanted[: len(answers)], questions[: len(answers)]
+            del wanted[: len(results)], queries[: len(results)]

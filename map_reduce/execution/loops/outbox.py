@@ -150,12 +150,18 @@ class LaneOutbox:
         while self._thread_counters:
             self._counters.update(dict([self._thread_counters.popitem()]))
         tally = Tally(tuple(sorted(self._counters.items())), warnings=warnings_so_far())
-        news = tuple(self._answers), tuple(self._given_back)
-        self._answers, self._given_back, self._counters = [], [], Counter()
-        self._size_bytes, self._is_urgent, self._was_closing = 0, False, self.is_closing
+        updates = tuple(self._answers), tuple(self._given_back)
+        self._answers = []
+        self._given_back = []
+        self._counters = Counter()
+        self._size_bytes = 0
+        self._is_urgent = False
+        self._was_closing = self.is_closing
         counts = self._take_counts()
         self._send(
-            LaneAnswers(self._lane, *news, tally, self.is_closing, counts, called_s=self.called_s)
+            LaneAnswers(
+                self._lane, *updates, tally, self.is_closing, counts, called_s=self.called_s
+            )
         )
         self.called_s = 0.0
         # Read the clock after sending, because sending can take longer than GROUP_S.

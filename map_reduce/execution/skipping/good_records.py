@@ -173,8 +173,8 @@ class GoodRecords:
         """
         bad_records = self._bad_records
         self.is_exhausted = False
-        is_alone = self._context.limit is not None or bad_records.caution is Caution.ALL
-        run = _Run(1 if is_alone else min(self._length, enough or self._length))
+        is_single = self._context.limit is not None or bad_records.caution is Caution.ALL
+        run = _Run(1 if is_single else min(self._length, enough or self._length))
         self._run = run
         start_s = time.perf_counter()
         rehearses = bad_records.caution > Caution.NONE
@@ -182,7 +182,7 @@ class GoodRecords:
         self.is_exhausted = run.is_exhausted
         if run.items:
             bad_records.doubts.note_result("map")
-            if not is_alone and (enough is None or self._length < enough):
+            if not is_single and (enough is None or self._length < enough):
                 self._length = choose_length(run.items, start_s)
             yield run.items
         if failure is None:
@@ -289,8 +289,8 @@ class GoodRecords:
         columns."""
         if not (run.is_repeat or run.needs_repeat):
             record = "map", identify_record(cursor)
-            is_doubtful = self._bad_records.needs_second_try(record, failure)
-            run.needs_repeat = is_doubtful or self._context.is_narrow
+            needs_confirmation = self._bad_records.needs_second_try(record, failure)
+            run.needs_repeat = needs_confirmation or self._context.is_narrow
         return run.needs_repeat
 
     def _repeat(

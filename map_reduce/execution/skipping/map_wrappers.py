@@ -137,9 +137,9 @@ class CheckedHead:
                 _note_record(note, self._cursor, given[1] if steps.is_keyed else given)
             try:
                 results = steps.head([given])
-                while some := [*islice(results, CHECKED_AT_A_TIME)]:
-                    self._check(some)
-                    yield from some
+                while chunk := [*islice(results, CHECKED_AT_A_TIME)]:
+                    self._check(chunk)
+                    yield from chunk
             finally:
                 if note is not None:
                     note("", -1, "", "")

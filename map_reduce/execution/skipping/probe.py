@@ -52,7 +52,9 @@ def probe_records(
     steps = begin_steps(functions.map, has_batches=False)
     sizer = BatchSizer(gauge, BATCH_RECORDS_MAX, BATCH_RECORDS_MAX)
     faults: dict[int, Fault] = {}
-    locate, tracker.origin, tracker.locate = tracker.locate, cursor.origin, cursor.locate
+    locate = tracker.locate
+    tracker.origin = cursor.origin
+    tracker.locate = cursor.locate
     try:
         for key, record in _select(cursor, sizer, frozenset(numbers)):
             fault = _find_doubtful_fault(steps, cursor, key, record)

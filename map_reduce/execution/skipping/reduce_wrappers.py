@@ -136,10 +136,11 @@ class SkippingReduce:
 
     def _needs_repeat(self, key: Any, original: list[Any] | None, failure: UserCodeFailure) -> bool:
         """Return whether to retry the current key, with ``original`` as the copy of its values."""
-        is_doubtful = self._bad_records.needs_second_try(("reduce", key_position(key)), failure)
+        record = "reduce", key_position(key)
+        needs_confirmation = self._bad_records.needs_second_try(record, failure)
         if original is None:
             return False
-        if is_doubtful and not can_change(original):
+        if needs_confirmation and not can_change(original):
             self._repeated_key = self._keys
         return self._repeated_key == self._keys
 
@@ -237,8 +238,8 @@ def reduce_failure(
         original = original.error
     elif step is not None and call is not None:
         call = step.number, call
-    place = where if step is None else f"{where}, in {step.text}"
-    location = RecordLocation("reduce", key_position(key), place, "", call)
+    description = where if step is None else f"{where}, in {step.text}"
+    location = RecordLocation("reduce", key_position(key), description, "", call)
     failure = UserCodeFailure(
         ReduceError, f"in reduce, at {where}{hint}", headline, original, location=location
     )

@@ -48,7 +48,8 @@ WAITING_REPORTS_MAX = 100
 def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
     """Return the map function for a task that skips bad records. Only use its ``stream``."""
     kind = _Unbatched if steps.batched is None else _Batched
-    source, rest = kind(steps, context), steps.rest or iter
+    source = kind(steps, context)
+    rest = steps.rest or iter
 
     def stream(keys: Iterator[Any], records: Iterator[Any]) -> Iterator[Any]:
         return rest(chain.from_iterable(source.map(cursor, keys, records)))
@@ -156,15 +157,16 @@ class _Batched(_Unbatched):
 
     def _advance(self, cursor: SplitCursor, inputs: Iterator[Any]) -> ItemLists:
         """Consume enough records to fill the next batch, and run that batch."""
-        steps, first, is_good = self._steps, self._steps.batchers[0], True
+        steps = self._steps
+        first = self._steps.batchers[0]
+        is_good = True
         assert steps.batched is not None
         assert self._group is not None
         with closing(self._good.take(cursor, inputs, first.size - len(first.get_held()))) as lists:
             for items in lists:
                 self._items_in += len(items)
-                if not (
-                    is_good := (yield from self._collect(cursor, partial(steps.batched, items)))
-                ):
+                is_good = yield from self._collect(cursor, partial(steps.batched, items))
+                if not is_good:
                     break
         self._group = range(self._group.start, cursor.number + 1)
         if is_good and self._ends_groups and self._items_in >= first.size:

@@ -88,8 +88,8 @@ class DoubtfulRecords:
         """Return whether a second try within this attempt can confirm a record's failure."""
         # Only temporary errors are retried, because a retry repeats the cost and the side effects
         # of a bad record.
-        is_open = fault.is_temporary and hash(record) not in self._confirmed
-        return is_open and not (self._has_other_nodes or is_in_script())
+        is_unconfirmed = fault.is_temporary and hash(record) not in self._confirmed
+        return is_unconfirmed and not (self._has_other_nodes or is_in_script())
 
     def note_result(self, phase: str) -> None:
         """Record a success, which shows that the process did not cause the earlier failures."""
@@ -176,8 +176,8 @@ class DoubtfulRecords:
                     )
         try:
             self.check()
-        except UnconfirmedRecords as doubts:
+        except UnconfirmedRecords as error:
             if not self.keeps_output:
                 raise
-            return Unconfirmed(tuple(sorted(self._numbers)), doubts.failed(attempt, node, None))
+            return Unconfirmed(tuple(sorted(self._numbers)), error.failed(attempt, node, None))
         return None
