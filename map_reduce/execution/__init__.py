@@ -1,4 +1,4 @@
-"""Runs one attempt at a task: bytes in, bytes out.
+"""Runs one attempt at a task: reads its input, calls user code, and writes its output.
 
 This package runs in worker processes, or in the script in inline mode. Start with ``attempt.py``.
 ``map/``, ``shuffle/`` and ``reduce/`` are the phases of a job. ``pipeline/`` and ``loops/`` adapt

@@ -342,8 +342,7 @@ class _Attempt:
         return replace(output, tally=replace(output.tally, steps=steps.finish(output.counts)))
 
     def _run_with_calls(self, calls: call_attempt.AttemptCalls) -> tuple[Outcome, Path | None]:
-        """Map a split with call limits, in one pass because each call's outcome is read only
-        once."""
+        """Map a split with call limits in a single pass, since outcomes can be read only once."""
         work = self._work
         assert isinstance(work, MapWork)
         assert work.calls is not None

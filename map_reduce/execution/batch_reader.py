@@ -88,8 +88,7 @@ def _read_items(split: InlineItems | BlockItems, data: bytes, keep_bad: bool) ->
 
 
 def _read_result_parts(split: PartItems, block: Path | None) -> Iterator[Batch]:
-    """Read a job's results, which are pickles of ([keys], [values])
-    (``reduce/output_writer.py``)."""
+    """Read a job's results: pickles of ([keys], [values]), see ``reduce/output_writer.py``."""
     is_inline = split.ref is None and not split.pieces
     with (
         io.BytesIO(split.inline)

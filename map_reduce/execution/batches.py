@@ -24,8 +24,7 @@ class Batch(NamedTuple):
     """A batch of input records. The map function is called with ``keys[i]`` and ``values[i]``."""
 
     positions: Sequence[int]
-    """Numbers that identify the records within the split. They equal the keys if those are numbers.
-    """
+    """Numbers that identify the records within the split. Equal to the keys, if numeric."""
 
     keys: Sequence[Any]
     """The records' keys. Line numbers and indexes are represented as a range."""
@@ -148,8 +147,7 @@ def record_origin(split: Split, batch: Batch, index: int) -> Origin:
 
 
 def require_block(block: Path | None) -> Path:
-    """Return the local file of a split that is stored as a block. Raises ValueError if it is
-    None."""
+    """Return the local file of a split that is a block. Raises ValueError if there is none."""
     if block is None:
         raise ValueError("the split is a block, and no file with its bytes was provided")
     return block

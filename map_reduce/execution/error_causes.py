@@ -81,7 +81,7 @@ class Fault(IntEnum):
     """A MemoryError or an unclassified OSError. Another process or another node can succeed."""
 
     NODE = 4
-    """The node is missing a package, credentials, disk space or file descriptors."""
+    """A missing package, credential, disk space or file descriptor. No record is to blame."""
 
     @property
     def is_local(self) -> bool:

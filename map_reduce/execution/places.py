@@ -1,5 +1,4 @@
-"""Builds the seed paths of records and keys, which are the same on any cluster and in any
-folder."""
+"""Builds seed paths for records and keys that are independent of the cluster and the folder."""
 
 from __future__ import annotations
 
@@ -29,8 +28,7 @@ class InputPlaces(msgspec.Struct, frozen=True):
     by_key: bool = False
 
     def of_record(self, path: str, number: int | None) -> str:
-        """Return a record's seed path. Changing its format changes what a seeded ``sample``
-        picks."""
+        """Return a record's seed path. Its format determines what a seeded ``sample`` picks."""
         return f"{number} 0 {path.removeprefix(self.folder)}"
 
 
@@ -40,8 +38,7 @@ def digest_text(text: str, size_bytes: int = 16) -> bytes:
 
 
 def place_of_key(key: Any) -> str:
-    """Return a key's seed path. Equal keys have the same path and, unlike a hash, on any
-    cluster."""
+    """Return a seed path that is the same for equal keys, on any cluster (unlike a hash)."""
     return digest_text(_spell(key)).hex()
 
 

@@ -35,8 +35,7 @@ RecordPlace = tuple[str, str, int]
 """A record's location: its file path or "", a unit such as "line", and its number in that unit."""
 
 CALL_NUMBER: ContextVar[int | None] = ContextVar("the number of a call", default=None)
-"""Number of the current call's record. Set in the context of each call that can run concurrently.
-"""
+"""The current call's record number. Set in the context of each call that can be concurrent."""
 
 
 class BatchProgress(NamedTuple):
@@ -83,8 +82,7 @@ items to the batch.
 
 
 def return_none() -> None:
-    """Do nothing. Serves as the default callback, and as the origin if no record is being
-    mapped."""
+    """Return None. Used as a no-op callback, and as the origin while no record is mapped."""
 
 
 class ProgressTracker:
@@ -157,8 +155,7 @@ class ProgressTracker:
         self._batch = batch
 
     def note_skipped(self, count: int, bad: BadRecord) -> None:
-        """Record that the current partial output has skipped ``count`` records, ``bad`` being
-        last."""
+        """Update the current partial output's skip count after skipping the record ``bad``."""
         self.failures = self._earlier_failures + Failures(count, self.failures.first or bad.line)
 
     def begin_piece(self, records: int, bytes_in: int) -> None:
@@ -178,8 +175,7 @@ class ProgressTracker:
         return self.origin()
 
     def find_item_number(self) -> int | None:
-        """Return the number of the calling function's item in its split or loop, or None if
-        unknown.
+        """Return the number of the caller's item in its split or loop, or None if unknown.
 
         Unlike an origin, the number differs between the items that ``flat_map`` produces from one
         record.
@@ -221,8 +217,7 @@ class ProgressTracker:
 
     @property
     def bytes_in(self) -> int:
-        """Estimated number of input bytes consumed, assuming equally large records within a
-        batch."""
+        """Estimated input bytes consumed, assuming that a batch's records are equally large."""
         batch = self._batch
         earlier = self._earlier[1]
         if not batch.length:
@@ -232,8 +227,7 @@ class ProgressTracker:
 
     @property
     def current(self) -> str:
-        """A description of the current record or key, such as "line 17 of a.txt" or "item 3", or
-        ""."""
+        """The current record or key for messages: "line 17 of a.txt", "item 3", "key 'x'" or ""."""
         batch = self._batch
         position = batch.position()
         return batch.name(position) if position >= 0 else ""

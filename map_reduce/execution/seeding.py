@@ -66,8 +66,7 @@ class _JobGenerators:
         return self._of_functions[id(function)][1]
 
     def _watch_kept(self, function: Any) -> None:
-        """Watch the generators that a function created and stored in its first call, without a
-        seed."""
+        """Watch the unseeded generators that a function created and stored in its first call."""
         known = [*self._of_functions[id(function)][1].values(), *self.common.values()]
         kept = {*_find_named("", function).values()}.difference(known)
         text = (
@@ -90,8 +89,7 @@ class _JobGenerators:
             when_imported(dict.fromkeys(("random", "numpy.random"), self._add_global))
 
     def _give_back(self) -> None:
-        """Restore the script's generators, so that the attempt does not affect its random
-        numbers."""
+        """Restore the script's random generators to their states from before the attempt."""
         self.seed = None
         while self._borrowed:
             generators.set_state(*self._borrowed.popitem())
@@ -128,8 +126,7 @@ class Seeder(msgspec.Struct, frozen=True):
     step: str
 
     def name_call(self, place: str) -> str:
-        """Return the string that determines the random numbers for the item at seed path
-        ``place``."""
+        """Return the string that seeds the call for the item at seed path ``place``."""
         return f"{self.seed} {self.step} {place}"
 
     def prepare(self, function: Any, place: str) -> None:
@@ -142,8 +139,7 @@ class HarmlessSeeder(Seeder, frozen=True):
     """The seeder for a function that can draw only through its item (see ``util/harmless.py``)."""
 
     def __repr__(self) -> str:
-        """Imitate a plain seeder, because the repr is part of cache keys and the numbers are
-        equal."""
+        """Return a plain seeder's repr, since it enters cache keys and the numbers are equal."""
         return repr(Seeder(self.seed, self.step))
 
 
@@ -242,8 +238,7 @@ class SeededReduce(msgspec.Struct, frozen=True):
 
 
 class WatchedFunction:
-    """Warns if a function draws random numbers although its calls have no item to seed them
-    from."""
+    """Wraps a function whose calls have no item to seed from, and warns about random draws."""
 
     def __init__(self, function: Callable[..., Any], role: str) -> None:
         self.function = function

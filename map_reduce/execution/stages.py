@@ -110,8 +110,7 @@ class StagedFunctions:
         return None
 
     def for_task(self, task: StageTask) -> LoadedFunctions:
-        """Return the functions for an attempt at ``task``. Raises UserCodeFailure or
-        MapReduceError."""
+        """Return the functions for ``task``. Raises UserCodeFailure or MapReduceError."""
         raise NotImplementedError
 
     def __call__(self, step: int, arguments: Any) -> Any:

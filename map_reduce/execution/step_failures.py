@@ -76,8 +76,7 @@ class StepFailure(Exception):
 
     @property
     def hint(self) -> str:
-        """A hint for the error message if the function seems to expect another kind of item, or
-        ""."""
+        """A hint for the user if the function seems to expect another kind of item, or ""."""
         error = self.error
         if type(self.item) is str and type(error) is TypeError and "string indices" in str(error):
             return (

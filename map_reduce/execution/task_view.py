@@ -57,8 +57,7 @@ class TaskView(RunningTask):
         return {part.path: part for part in _list_parts(self._split)}
 
     def _bytes_before(self, part: FileText | BlockText, line: int) -> int:
-        """Return the size of the lines before ``line``, which belong to the task that released
-        it."""
+        """Return the size in bytes of the lines before ``line``, which another task maps."""
         from map_reduce.execution.text_batches import read_text_chunks
 
         skipped = 0

@@ -245,8 +245,7 @@ def _new_batch(
 
 
 def _breaks_next_split(split: FileText) -> bool:
-    """Return whether a read error in this split hides where the next split's first CSV row
-    starts."""
+    """Return whether a read error in this split makes the next split's CSV rows unreadable."""
     return split.format.rows.kind == "csv" and split.end < split.file_size
 
 

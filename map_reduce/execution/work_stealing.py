@@ -225,8 +225,7 @@ class RecordWindow:
 
     @property
     def last(self) -> int | None:
-        """The current exclusive end of the window, or None if it extends to the end of the
-        split."""
+        """The window's current exclusive end, or None if it extends to the end of the split."""
         return self._last
 
     def make_piece(self, piece_s: float, rest: Rest | None, bytes_before: int) -> None:
@@ -336,8 +335,7 @@ class RecordWindow:
         return self._part.number + self.position()
 
     def leave(self) -> tuple[int, int]:
-        """Finish the current range. Return the numbers of released records and of consumed
-        bytes."""
+        """Finish the current range. Return the counts of released records and consumed bytes."""
         with self._lock:
             part = self._part
             given_back = self._left.given_back
@@ -377,8 +375,7 @@ class RecordWindow:
             return self.rest is None
 
     def end_early(self) -> None:
-        """Stop after the current record, without releasing the remaining records to other
-        workers."""
+        """Stop after the current record, without releasing the rest to other workers."""
         with self._lock:
             self.has_ended_early = True
             self._left.drain()
@@ -407,8 +404,7 @@ class RecordWindow:
             return self._last == number
 
     def _take_unbegun(self, part: RecordRange) -> int:
-        """End the window before the first unstarted record, and return its index in the input
-        batch.
+        """End the window at the first unstarted record. Return its index in the input batch.
 
         The caller must hold the lock.
         """

@@ -1,5 +1,4 @@
-"""Runs a map attempt that reuses cached output where it can, and caches the output that it
-computes.
+"""Runs a map attempt that reuses cached output, and caches the output that it computes.
 
 The attempt's output is divided into *partial outputs*. Each is either read from a cache entry, or
 mapped like a small task and then stored as an entry. A partial output ends after ``PIECE_S``
@@ -159,8 +158,7 @@ class CachedAttempt:
             self._restore(cached, entry)
 
     def _block_of_split(self) -> Path | None:
-        """Return a file that contains only the current split, or None if the split is not a
-        block."""
+        """Return a file with only the current split, or None if the split is not a block."""
         if self._block is None or self._member is None:
             return self._block
         path = self._output.with_name("member")
@@ -263,8 +261,7 @@ class CachedAttempt:
     def _store(
         self, piece: MappedPiece, path: Path, first: int, last: int | None, has_sums: bool
     ) -> None:
-        """Pass a partial output to the node as a cache entry, or delete it if it cannot be
-        cached."""
+        """Pass a partial output to the node as a cache entry, or delete it if uncacheable."""
         counts = piece.output.counts
         tally = piece.output.tally
         split = self._cache.split

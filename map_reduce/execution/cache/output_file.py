@@ -87,8 +87,7 @@ def read_summary(entry: LocalEntry) -> OutputSummary | None:
 
 
 def read_segments(entry: LocalEntry, size_bytes: int) -> Iterator[tuple[SegmentHeader, bytes]]:
-    """Yield ``(header, data)`` for each segment of a cached output. ``data`` includes the
-    header."""
+    """Yield each segment of a cached output as its header and its complete bytes."""
     with entry.open() as file:
         while file.tell() < size_bytes:
             start = file.read(HEADER.size)

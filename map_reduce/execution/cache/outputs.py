@@ -127,8 +127,7 @@ def _repartition(data: bytes, partitions: int, as_ones: bool) -> Iterator[tuple[
 
 
 class PairJoiner:
-    """Joins the partial outputs of a stage without a shuffle, by passing the pairs to its
-    writer."""
+    """Joins the partial outputs of a stage without a shuffle, using the stage's writer."""
 
     def __init__(self, path: Path, writer: ResultWriter, partitions: int) -> None:
         self._path = path

@@ -1,4 +1,4 @@
-"""Calls functions that have call limits: a concurrency, a rate or retries.
+"""Runs the calls of user functions that have a concurrency limit, a rate limit or retries.
 
 This package runs in worker processes. Start with ``attempt.py``, then read ``dispatcher.py`` and
 ``caller.py``. ``docs/internals/calls.md`` describes the design.

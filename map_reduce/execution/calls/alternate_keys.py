@@ -89,8 +89,7 @@ def _with_places(item: Any, by_column: dict[ColumnPath, int | None]) -> Any:
 
 
 def _replace_decimals(item: Any, change: Callable[[ColumnPath, Decimal], Any]) -> Any:
-    """Copy nested dicts, lists and tuples, applying ``change`` to each Decimal that fits a
-    table."""
+    """Deep-copy an item, applying ``change`` to each Decimal that a table can store."""
     # Memoize the copies, because an item can contain shared or circular references.
     copies: dict[int, Any] = {}
 

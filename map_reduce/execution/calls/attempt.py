@@ -224,8 +224,7 @@ class AttemptCalls:
         return Dispatcher(self._managed, rules, self._tracker, *parts)
 
     def _restore_groups(self, earlier: EarlierCalls) -> RecordGroups:
-        """Yield the attempt's records in groups, with their outcomes from earlier attempts or
-        runs."""
+        """Yield the attempt's records in groups, with any earlier outcomes restored."""
         for records in self._read_groups():
             group = []
             size_bytes = 0

@@ -31,8 +31,7 @@ class BatchCall(RecordCall):
         self.parts = self.missing = [RecordCall(self.number, self.origin, one) for one in self.item]
 
     def ask_for(self, missing: list[RecordCall]) -> bool:
-        """Restrict the call to the ``missing`` parts. Return True if that makes the call
-        unnecessary."""
+        """Restrict the call to the ``missing`` parts. Return True if no call is needed."""
         self.missing = missing
         self.item = [part.item for part in missing]
         if not missing:
@@ -41,8 +40,7 @@ class BatchCall(RecordCall):
         return not missing
 
     def select(self, parts: list[RecordCall]) -> BatchCall:
-        """Return a new call for a subset of the missing parts, which receive that call's
-        outcome."""
+        """Return a new call for a subset of the missing parts, which get its outcome."""
         call = BatchCall(self.number, self.origin, [], self.digest, set_seeds=self.set_seeds)
         call.ask_for(parts)
         return call
@@ -58,8 +56,7 @@ class BatchCall(RecordCall):
         self.is_restored = self.ask_for([])
 
     def split_result(self, whole: RecordCall) -> bool:
-        """Adopt the batch result that a run without ``per_item`` cached. Return whether it is
-        valid."""
+        """Adopt a batch result that was cached without ``per_item``. Return False if invalid."""
         self.counters = whole.counters
         self.needs_origin = whole.needs_origin
         self.conclude(whole.result, None)

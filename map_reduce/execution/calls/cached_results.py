@@ -36,8 +36,7 @@ class Question(NamedTuple):
 
 
 class FoundAnswer(NamedTuple):
-    """A cache hit: the unpickled result, its stored form, and the digest under which it was
-    found."""
+    """A cache hit: the unpickled result, its stored form, and the digest that matched."""
 
     result: Any
     stored: StoredAnswer
@@ -147,8 +146,7 @@ class AnswerLookup:
             keys = keys[len(stored) :]
 
     def _load(self, key: AnswerKey, stored: StoredAnswer | None) -> FoundAnswer | None:
-        """Unpickle a cached result. If that fails or a secret in it has changed, try the next
-        one."""
+        """Unpickle a cached result, trying the next if it is invalid or has a changed secret."""
         while stored is not None and len(key.rejected) < REJECTED_MAX:
             if (aliases := self._aliases.get(stored.tokens)) is None:
                 current = *self._tokens, *self._digester.tokens

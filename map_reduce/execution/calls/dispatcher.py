@@ -127,8 +127,7 @@ class Dispatcher(CallRunner):
             self._journal.flush()
 
     def _follow_preemption(self, upcoming: RecordCall | None) -> None:
-        """Stop admitting records ahead of the map loop while the attempt is preempted, or
-        resume."""
+        """Pause or resume admitting records ahead of the map loop, depending on preemption."""
         if upcoming is None:
             return
         buffer = self._buffer

@@ -24,8 +24,7 @@ from map_reduce.util.blocking import BlockingCaller
 from map_reduce.util.job_local import JobLocal
 
 _caller = JobLocal(BlockingCaller, BlockingCaller.close)
-"""The job's caller, through which its ``async def`` functions share an event loop as in a worker.
-"""
+"""Lets all ``async def`` functions of an inline job share one event loop, as in a worker."""
 
 
 class _RealTimeLoop(asyncio.SelectorEventLoop):
@@ -76,8 +75,7 @@ class ScriptInvoker:
         return await asyncio.wrap_future(outcome)
 
     def take_called_s(self) -> float:
-        """Return zero. Inline mode has only one call stream, so call durations affect no
-        decision."""
+        """Return zero, because call durations are irrelevant with a single call stream."""
         return 0.0
 
 

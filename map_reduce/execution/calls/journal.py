@@ -193,8 +193,7 @@ class JournalIndex:
         return self._select("number = ?", (number, 0))
 
     def find_item(self, key: AnswerKey) -> JournalRow | None:
-        """Return a successful outcome for a batch's item, by digest since it has no record
-        number."""
+        """Find a successful outcome for an item of a batch, which has no record number."""
         own = self._select(
             "is_reusable AND digest = ? AND origin = ?", (key.digest, key.origin, key.occurrence)
         )

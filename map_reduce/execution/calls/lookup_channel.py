@@ -23,8 +23,7 @@ PART_BYTES_MAX = 4 << 20
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
-    """The reply to a lookup. Many results share their tokens, so each has an index into
-    ``tokens``."""
+    """The reply to a lookup. Results often share tokens, so they hold indexes into ``tokens``."""
 
     answers: list[tuple[StoredAnswer, int] | None]
     tokens: list[ObjectTokens]

@@ -167,8 +167,7 @@ def _pickle_result(result: Any) -> bytes:
 
 
 def is_about_the_job(error: BaseException) -> bool:
-    """Return whether an error affects the whole job, so that neither a retry nor a skip can
-    help."""
+    """Return whether an error affects the whole job, so that retries and skips cannot help."""
     if (
         not isinstance(error, Exception)
         or classify(error) is Fault.NODE

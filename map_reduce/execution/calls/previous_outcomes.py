@@ -99,8 +99,7 @@ class EarlierCalls:
             yield search.call
 
     def _search_journals(self, call: RecordCall, questions: list[Question]) -> _RecordSearch:
-        """Restore a record's outcome from the journals, or append cache queries to
-        ``questions``."""
+        """Restore a record's outcome from the journals, or else add its cache queries."""
         seed = self._job_seed if self._has_version else call.seed
         values = [call.item, seed] if call.seed else [call.item]
         if self._has_cache:

@@ -29,8 +29,7 @@ class Pacer:
         self._queue = asyncio.Lock()
 
     async def await_turn(self, get_allowance: Callable[[], tuple[Allowance, float]]) -> None:
-        """Wait until a call can start. ``get_allowance`` returns the quota and its time of
-        receipt."""
+        """Wait until a call can start. ``get_allowance`` returns the quota and its timestamp."""
         async with self._queue:
             clock = asyncio.get_running_loop().time
             requested_s = clock()
@@ -75,8 +74,7 @@ class PacedQueue:
         heapq.heappush(self._waiting, (number, min(failures, TURNS_MAX) or 1, release))
 
     def advance(self, turns: float) -> None:
-        """Add ``turns`` of credit, and release the calls it covers. Unused turns are not saved
-        up."""
+        """Add ``turns`` of credit, and release the calls it covers. Unused turns expire."""
         # Without a rate limit, `turns` is infinite or NaN. With this argument order, min() ignores
         # both.
         self._credit += min(TURNS_MAX * len(self._waiting), turns)

@@ -69,8 +69,7 @@ class ReorderBuffer:
             self._changed.acquire()
 
     def fail(self, error: BaseException) -> None:
-        """Make :meth:`take` raise ``error`` instead of waiting, because no more outcomes will
-        come."""
+        """Make :meth:`take` raise ``error``, because no more outcomes will be produced."""
         with self._changed:
             self._error = error
             self._changed.notify()

@@ -40,8 +40,7 @@ _NO_RESULT = Counts(records_in=1)
 
 
 class FedItem(NamedTuple):
-    """An item that was sent to a call stream. ``path`` is the file with its pickle, if it is
-    large."""
+    """An item that was sent to a call stream. A large item's pickle is in the file ``path``."""
 
     item: LaneItem
     path: Path | None

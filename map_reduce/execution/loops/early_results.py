@@ -31,8 +31,7 @@ class EarlyResults:
         self._seen_s = 0.0
 
     def take_if_stuck(self, now_s: float) -> BatchProgressed | None:
-        """Return the unsent results if no call has finished recently. The watcher thread calls
-        this."""
+        """Return the unsent results if no call has finished recently. Runs in the watcher."""
         count = len(self.results)
         if count != self._seen:
             self._seen = count

@@ -71,12 +71,7 @@ class LinkedCall(RecordCall):
 
 
 class CallLinker:
-    """Computes the digests of a call stream's items, and requests their cached results from the
-    node.
-
-    Args:
-        has_answers: whether the cache contained any call results when the loop started.
-    """
+    """Digests a call stream's items, and requests their cached results from the node."""
 
     def __init__(self, loop: LoopFunction, tracker: ProgressTracker, *, has_answers: bool) -> None:
         if loop.marker_tokens is None:
@@ -130,8 +125,7 @@ class CallLinker:
         return ItemDigester(with_code=not self._loop.has_version)
 
     def _look_up(self, wanted: list[tuple[LinkedCall, bytes, Sequence[Any]]]) -> None:
-        """Load the cached result, if any, for each ``(call, digest, digested values)`` in
-        ``wanted``."""
+        """Load the cached result, if any, for each ``(call, digest, digested values)``."""
         # Imported lazily, because few loops need it.
         from map_reduce.execution.calls import cached_results
 

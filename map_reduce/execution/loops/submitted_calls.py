@@ -45,8 +45,7 @@ Buffers = list[Any]
 """A pickle's out-of-band buffers, or their file names. See also :func:`with_submit_time`."""
 
 PackedFunction = tuple[bytes | str, Buffers, bool]
-"""A serialized function: its pickle or file name, its buffers, and whether calls can share a copy.
-"""
+"""A serialized function: its pickle or file name, its buffers, and whether it is reusable."""
 
 PackedCall = tuple[PackedFunction, tuple[Any, ...] | list[Any]]
 """A serialized call: a function, and either a tuple of plain arguments or a list of three values.
@@ -105,8 +104,7 @@ def run_call(definitions: Mapping[Hashable, Any], call: PackedCall) -> CallOutco
 
 
 def run_chunk(function: Callable[..., Any], items: list[Any], spreads: bool) -> list[Any]:
-    """Run the calls of a ``Pool.map`` chunk. On an error, only the failed item stays in
-    ``items``."""
+    """Run a ``Pool.map`` chunk. After an error, ``items`` contains only the failed item."""
     rest = iter(items)
     try:
         return list(starmap(function, rest) if spreads else map(function, rest))
@@ -213,6 +211,5 @@ def _failed(error: BaseException, problem: str = "", arguments: Iterable[Any] = 
 
 
 def with_node_name(text: str) -> str:
-    """Prefix a traceback with the name of its cluster node, whose files can differ from the
-    script's."""
+    """Prefix a traceback with its cluster node, which may be missing the script's files."""
     return text if own_origin() == "embedded" else f"on node {pickling.PROCESS.node}, {text}"

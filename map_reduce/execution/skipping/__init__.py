@@ -19,7 +19,7 @@ cheapest of these mechanisms that can identify the bad record:
 4. **A traced rerun.** After a crash or a timeout, the node repeats the attempt and tracks the
    current record (``workers/crashes.py``). Later attempts do not map the record that it finds.
 
-Not every error is the record's fault. An error of the node, such as a missing package, skips
+Not every error is the record's fault. A problem with the node, such as a missing package, skips
 nothing (``execution/error_causes.py``). An error that can have either cause, such as an OSError, is
 an *unconfirmed failure* (``unconfirmed_failures.py``). A second try or a *probe* on another node
 must confirm it (``probe.py``), and the master decides (``scheduling/jobs/bad_record_evidence.py``).

@@ -285,8 +285,7 @@ class GoodRecords:
         return add_bad_item(skipper, run.bad_items, failure)
 
     def _needs_repeat(self, cursor: SplitCursor, run: _Run, failure: UserCodeFailure) -> bool:
-        """Return whether to remap the current record, to confirm its error or report all
-        columns."""
+        """Return whether to map the record again, to confirm its error or show all columns."""
         if not (run.is_repeat or run.needs_repeat):
             record = "map", identify_record(cursor)
             needs_confirmation = self._bad_records.needs_second_try(record, failure)
@@ -296,8 +295,7 @@ class GoodRecords:
     def _repeat(
         self, cursor: SplitCursor, given: Any, rehearses: bool, has_failed: bool
     ) -> ItemLists:
-        """Map the current record again, rereading it if it is incomplete or may have been
-        mutated."""
+        """Map the current record again, rereading it if it is incomplete or mutable."""
         inputs = iter([given])
         run = _Run(1, is_repeat=True)
         if self._context.is_narrow or can_change([given]):

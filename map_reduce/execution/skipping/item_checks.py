@@ -53,8 +53,7 @@ def _are_flat(values: Iterable[Any], types: tuple[type, ...]) -> bool:
 
 
 def _list_cells(value: Any) -> Iterable[Any]:
-    """Return the cells of a multi-column key (a tuple), of several aggregates (a dict) or a
-    scalar."""
+    """Return the cells of a value. A compound key is a tuple, and aggregates can be a dict."""
     if isinstance(value, dict):
         return value.values()
     return value if isinstance(value, tuple) else [value]

@@ -89,7 +89,7 @@ def _note_record(note: TraceRecord, cursor: SplitCursor, record: Any) -> None:
 def trace_head(
     steps: DividedMap, cursor: SplitCursor, note: TraceRecord, inputs: Iterable[Any]
 ) -> Iterator[Any]:
-    """Yield the items of the head, and note each record for a crash report while it is mapped."""
+    """Yield the head's items, tracing each record for crash reports while it is mapped."""
     for given in inputs:
         _note_record(note, cursor, given[1] if steps.is_keyed else given)
         try:

@@ -67,8 +67,7 @@ class Caution(IntEnum):
     """Check only that no function has raised, as long as the record's items fit in memory."""
 
     LARGE_RECORDS = 1
-    """If a record's items do not fit in memory, map it twice, first only to check that it succeeds.
-    """
+    """Map a record twice if its items exceed the buffer, first only to check for errors."""
 
     ALL = 2
     """Also check each pair and key, and map each record individually, without batches."""
@@ -77,8 +76,7 @@ class Caution(IntEnum):
 def add_bad_item(
     skipper: ItemSkipper, bad_items: list[UserCodeFailure], failure: UserCodeFailure
 ) -> bool:
-    """Append a failure to ``bad_items`` and return True, if its item can be skipped
-    individually."""
+    """Append a failure to ``bad_items`` if its item can be skipped alone. Return True if so."""
     if failure.is_out_of_memory or failure.affects_whole_job or len(bad_items) == BAD_ITEMS_MAX:
         return False
     if skipper.rule == "closed":
@@ -223,8 +221,7 @@ class BadRecordFilter:
         return self.can_repeat and self.doubts.needs_second_try(record, failure.fault)
 
     def expect(self, failure: UserCodeFailure) -> None:
-        """Announce that the current record has failed. The call of :meth:`failed` can be
-        deferred."""
+        """Signal that the current record has failed. :meth:`failed` can be called later."""
         if self.can_repeat and failure.fault is not Fault.RECORD:
             self._on_unsettled()
 

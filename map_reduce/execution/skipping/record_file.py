@@ -33,8 +33,7 @@ class TaskInput(NamedTuple):
 
 
 SkipReason = UserCodeFailure | Suspect | None
-"""Why a record is skipped: its error, evidence from earlier attempts, or None if it is unreadable.
-"""
+"""Why a record is skipped: an error, evidence from earlier attempts, or None if unreadable."""
 
 
 class BadRecordFile:
@@ -74,8 +73,7 @@ class BadRecordFile:
             self._file.truncate(self._file.seek(self._piece_start))
 
     def append_piece_to(self, entry: Path, count: int) -> int:
-        """Append the partial output's first ``count`` skipped records to a file. Return their
-        size."""
+        """Append the current section's first ``count`` records to a file. Return their size."""
         if not count:
             return 0
         from map_reduce.pickling import skipped_records

@@ -178,8 +178,7 @@ class SkippingReduce:
     def _try(
         self, key: Any, values: list[Any], original: list[Any] | None = None
     ) -> tuple[Any, UserCodeFailure | None]:
-        """Reduce a key, and return ``(result, failure)``. ``original`` keeps the values for a
-        retry."""
+        """Reduce a key, and return ``(result, failure)``. ``original`` is a copy for a retry."""
         bad_records = self._bad_records
         counters = bad_records.counters.copy()
         try:

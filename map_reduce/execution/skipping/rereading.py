@@ -50,8 +50,7 @@ class Rereader:
         return cursor, cursor.read(self._sizer)
 
     def _read_up_to(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield batches up to the one with record ``last - 1``, which the next read can need
-        again."""
+        """Yield batches, but none past record ``last - 1``, whose batch the next read can need."""
         records = 0
         for batch in self._read(first):
             self._tracker.is_alive = True

@@ -41,8 +41,7 @@ from map_reduce.execution.skipping.rereading import Rereader
 from map_reduce.execution.step_failures import StepFailure
 
 WAITING_REPORTS_MAX = 100
-"""Maximum number of bad records whose reports are deferred until their group ends, to keep order.
-"""
+"""Maximum number of bad-record reports to defer until their group ends, to preserve order."""
 
 
 def skip_bad_records(steps: DividedMap, cursor: SplitCursor, context: SkipContext) -> TaskFunction:
@@ -69,8 +68,7 @@ class _Unbatched:
         self._good = GoodRecords(steps, context, self._report)
 
     def map(self, cursor: SplitCursor, keys: Iterator[Any], records: Iterator[Any]) -> ItemLists:
-        """Map the records of the cursor's batch, and yield the results that are known to be
-        good."""
+        """Map the cursor's batch of records, and yield the results known to be good."""
         inputs = self._good.inputs(cursor, keys, records)
         while not self._must_stop(cursor):
             yield from self._advance(cursor, inputs)

@@ -51,8 +51,7 @@ class UnconfirmedRecords(Exception):
         self.is_local = is_local
 
     def failed(self, attempt: AttemptId, node: str, rest: Rest | None) -> Failed:
-        """Return the attempt's outcome. ``rest`` describes the records that the attempt
-        released."""
+        """Return the attempt's outcome. ``rest`` describes the records that it released."""
         if isinstance(self.first, UserCodeFailure):
             failure = self.first.failure(attempt, node)
         else:
@@ -154,8 +153,7 @@ class DoubtfulRecords:
         return self._first is None
 
     def check(self) -> None:
-        """Raise UnconfirmedRecords if the attempt has omitted a record that is not confirmed
-        bad."""
+        """Raise UnconfirmedRecords if any omitted record is not confirmed to be bad."""
         if self._first is not None:
             raise UnconfirmedRecords(self._first, tuple(self._doubtful), self._is_local)
 
