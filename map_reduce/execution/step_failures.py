@@ -90,8 +90,8 @@ class StepFailure(Exception):
                     f"\n  the row spells this column {own!r}; use that name, or put "
                     f"rename({{{own!r}: {name!r}}}) before this step"
                 )
-        misses_arguments = isinstance(error, TypeError) and "required positional" in str(error)
-        if not misses_arguments or user_frames(error.__traceback__):
+        has_too_few_args = isinstance(error, TypeError) and "required positional" in str(error)
+        if not has_too_few_args or user_frames(error.__traceback__):
             return ""
         return (
             "\n  the function of a step is called with one argument, the item; for a pair, write "

@@ -81,8 +81,8 @@ def read_summary(entry: LocalEntry) -> OutputSummary | None:
             summary = msgpack_decoder(OutputSummary).decode(file.read(length))
     except (OSError, *NOT_DECODABLE):
         return None
-    misses_bad_records = summary.tally.records_skipped and not summary.bad_bytes
-    is_complete = summary.size_bytes + summary.bad_bytes == start and not misses_bad_records
+    is_missing_records = summary.tally.records_skipped and not summary.bad_bytes
+    is_complete = summary.size_bytes + summary.bad_bytes == start and not is_missing_records
     return summary if is_complete else None
 
 
