@@ -62,7 +62,7 @@ class TaskView(RunningTask):
 
         skipped = 0
         lines = line - part.first_line
-        # The lines are only measured and never decoded, so the error handler is irrelevant.
+        # Only strict text is read as raw chunks. Nothing is decoded, so "strict" cannot raise.
         plain = replace(part, format=replace(part.format, errors="strict"))
         for chunk in read_text_chunks(plain, self._block):
             if chunk is None:
