@@ -1,8 +1,9 @@
-"""Cuts items into batches whose borders depend on content, so that the cache finds them again.
+"""Splits items into batches at content-defined boundaries, so that cached batches survive edits.
 
-A batch has between half of ``size`` and ``size`` items. Among these lengths, it ends behind the
-item with the lowest digest. After an edit, the old and the new batches soon choose the same item,
-and from there on they are equal. The cache knows answers by these batches, so the rule must stay.
+A batch has between half of ``size`` and ``size`` items. Within that range, it ends after the item
+with the lowest digest. After the input is edited, the old and the new batches soon end at the same
+item, and are identical from there on. Call results are cached per batch, so this rule must not
+change.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from map_reduce.fingerprints.fingerprint import fingerprint_items
 
 
 def cut_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Replace lists by other lists with the same items, of which none is longer than ``size``."""
+    """Return a chain that regroups lists of items into batches of at most ``size`` items."""
     held: list[Any] = []
 
     def fill(lists: Iterable[list[Any]]) -> Iterator[list[Any]]:
@@ -33,7 +34,8 @@ def cut_by_content(size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
 
 
 def _choose_length(items: list[Any], size: int) -> int:
-    lengths = range(size, (size - 1) // 2, -1)  # of equal items, the last one wins
+    # The longest length comes first, so that the last item wins if digests are equal.
+    lengths = range(size, (size - 1) // 2, -1)
     return min(lengths, key=lambda length: _digest(items[length - 1]))
 
 

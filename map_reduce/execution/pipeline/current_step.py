@@ -1,6 +1,7 @@
 """Lets another thread see which operation of a fused chain is running.
 
-The name of a frame's code tells it. Reading the frame's variables would keep its items alive.
+The operation's number is encoded in the name of its code object, which the other thread finds on
+the stack. Reading a frame's local variables instead would keep the items in them alive.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, TypeVar, cast
 from map_reduce.execution.step_failures import StepLabel
 
 ROWS_READ = StepLabel(-2, "")
-"""Labels the count of the rows that a task has read, if its records are batches of them."""
+"""Label for the count of rows that a task has read, if its input records are batches of rows."""
 
 _PREFIX = "operation "
 
@@ -21,7 +22,10 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def running_as(label: StepLabel, function: _Function) -> _Function:
-    """Return a copy of a function whose frames name an operation. Calling it costs no more."""
+    """Return a copy of a function whose stack frames are named after an operation's label.
+
+    Unlike a wrapper, the copy adds no overhead per call.
+    """
     code = _rename(function.__code__, label.number)
     copy = FunctionType(code, function.__globals__, None, None, function.__closure__)
     return cast(_Function, copy)
@@ -33,6 +37,6 @@ def _rename(code: CodeType, number: int) -> CodeType:
 
 
 def find_running_label(frames: Iterable[FrameType]) -> int | None:
-    """Return the number of the label that the first of these frames has, if any has one."""
+    """Return the label number of the first frame that belongs to an operation, or None."""
     names = (frame.f_code.co_name for frame in frames)
     return next((int(name[len(_PREFIX) :]) for name in names if name.startswith(_PREFIX)), None)

@@ -1,14 +1,14 @@
-"""Lets a reduce task also write the files of ``save``, so that its items never leave its node.
+"""Lets a reduce task write the files for ``save`` itself, so that its items stay on its node.
 
-The stage that saves would have one map task for each large part of the shuffle before it. The
-reduce task runs that very task on its own output, so the files are the same. The master then takes
-them as results (``scheduling/jobs/saved_parts.py``).
+The saving stage would have one map task for each large part of the preceding shuffle's output. The
+reduce task runs exactly that map task on its own output, so the files are identical. The master
+then accepts the files as results (``scheduling/jobs/saved_parts.py``).
 
-A part is stored as usual, and left to the last stage,
+A part is stored as usual, and saved by the last stage, in these cases:
 
-- if it is small, since it can share a file with its neighbours;
-- if steps have yet to run on it, since only map tasks can share slow items;
-- if writing fails. The last stage knows the numbers of the items, and reports or skips the bad one.
+- It is small, so it can share a file with its neighbours.
+- Steps still have to run on it. Only map tasks can redistribute slow items.
+- Writing fails. The last stage knows the item numbers, so it can report or skip the bad item.
 """
 
 from __future__ import annotations
@@ -37,8 +37,11 @@ RunAttempt = Callable[[StartAttempt, LocalInput, Path], tuple[Outcome, Path | No
 
 
 def find_saving_input(pipeline: plan.PipelinePlan, stage: int) -> tuple[int, int] | None:
-    """Return the last stage, which saves, and its input for this stage's output. Returns None if
-    steps come between them, or if anything else reads that output."""
+    """Return the number of the saving stage, and the index of its input that reads ``stage``.
+
+    Returns None if other steps run in between, or if another feed also reads the output of
+    ``stage``.
+    """
     last = pipeline.stages[-1]
     later = pipeline.stages[stage - 1].later
     readers = sum(feed.input.stage == stage for one in pipeline.stages for feed in one.feeds)
@@ -58,7 +61,10 @@ def save_part(
     local: LocalInput,
     run: RunAttempt,
 ) -> tuple[ReduceOutput, Path | None]:
-    """Replace the items at this path by their files, if possible. Returns as ``run_attempt``."""
+    """Replace the reduce output at ``path`` with the files for ``save``, if possible.
+
+    Returns the outcome and the path of the output file, like ``run_attempt``.
+    """
     if reduced.part.size_bytes <= plan.JOINED_BYTES:
         return reduced, path
     stage, number = saving_input

@@ -1,7 +1,8 @@
-"""Lets the function of ``map_batches`` return nothing, as one that writes to a database does.
+"""Lets a ``map_batches`` function return None, for example if it only writes to a database.
 
-If a function can also return something else, its None can stand for a failure. That has to be an
-error, so that the batch is tried again or reported, and its items are not lost.
+This applies only to functions that never return anything else. For other functions, None can signal
+a failure. It must then raise an error, so that the batch is retried or reported and no items are
+lost.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from map_reduce.util.user_warnings import warn
 def allow_none(
     call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
 ) -> Callable[[Any], Any]:
-    """Wrap ``call``, which runs the operation, so that a function without results gives []."""
+    """Wrap ``call`` to return [] instead of None, if the operation's function never has a
+    result."""
 
     def call_for_items(batch: Any) -> Any:
         results = call(batch)
@@ -37,7 +39,7 @@ def allow_none(
 
 
 def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool:
-    """Whether only ``count()`` follows the function's step. Anything else expects items."""
+    """Whether only ``count()`` follows the function's step. Any other successor expects items."""
     parts: list[Any] = [part for stage in stages for part in (*stage.operations, stage.output)]
     *_, last_step = (part for part in parts if part.label.text.startswith("step "))
     is_last = getattr(last_step, "function", None) is function
@@ -45,7 +47,7 @@ def _is_only_counted(function: Any, stages: Sequence[plan.PlannedStage]) -> bool
 
 
 def returns_only_none(function: Any, callers: tuple[FunctionType, ...] = ()) -> bool:
-    """Whether the code of a function shows that it has no other result than None."""
+    """Whether a function's bytecode shows that it always returns None."""
     match function:
         case plan.OnFrames(function=inner) | partial(func=inner) | MethodType(__func__=inner):
             return returns_only_none(inner, callers)
@@ -60,11 +62,11 @@ def returns_only_none(function: Any, callers: tuple[FunctionType, ...] = ()) -> 
 
 
 def _look_up(function: FunctionType, name: str, *attributes: str) -> Any:
-    """Return the value of a dotted name in a function, or None. No code of the user runs."""
+    """Resolve a dotted name in a function's scope without running user code. None if undefined."""
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     try:
         value = cells[name].cell_contents if name in cells else function.__globals__.get(name)
-    except ValueError:  # the variable has no value yet
+    except ValueError:  # The closure variable is not bound yet.
         return None
     for attribute in attributes:
         value = getattr_static(value, attribute, None)

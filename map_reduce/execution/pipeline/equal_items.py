@@ -1,8 +1,8 @@
-"""Lets the equal items of a step with ``dedupe`` share a call
-(``client/pipeline/planning/dedupe.py``).
+"""Implements ``dedupe``, with which equal items of a step share one call.
 
-Items are equal if the cache would take them as equal: their contents and types are the same. An
-*answer* is the pickled result of a call, so each item gets a copy of its own.
+``client/pipeline/planning/dedupe.py`` plans the stages. Items are equal if the cache would treat
+them as equal: their contents and types are the same. In the names here, a *question* is the input
+of a call, and an *answer* is its pickled result. Each item unpickles its own copy of the result.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from map_reduce.pickling import dumps
 EQUAL_ITEM_FAILED = "the call for an equal item failed, and dedupe is on"
 
 USE_DEFAULT = b""
-"""The answer of an item that is a bad record already, in a step with a default."""
+"""Placeholder result that makes an item whose call has failed use its step's default."""
 
 
 class EqualItemError(Exception):
-    """The call for an equal item has failed, so this one is skipped too."""
+    """Raised to skip an item because the call for an equal item has failed."""
 
 
 class Occurrence(NamedTuple):
-    """An item, which can have a place, with its position among the items of its step."""
+    """An item and its position among its step's items. The item can have a seed path."""
 
     position: int
     digest: str
@@ -43,7 +43,7 @@ def digest_item(item: Any) -> str:
 
 
 def make_digester(columns: plan.ItemKey) -> Callable[[Any], str]:
-    """Return the function that digests these columns of an item, or all of it for None."""
+    """Return a function that digests the given columns of an item, or the whole item for None."""
     pick = key_function(columns)
     return lambda item: digest_item(pick(without_place(item)))
 
@@ -51,7 +51,8 @@ def make_digester(columns: plan.ItemKey) -> Callable[[Any], str]:
 def make_marker(
     operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordPlace]
 ) -> fusion.ItemFunction:
-    """Return the function of an operation that needs to know the record that is being mapped."""
+    """Return the item function for a ``dedupe`` operation that needs the current record's
+    location."""
     if isinstance(operation, plan.DigestItems):
         digest = make_digester(operation.columns)
         return lambda item: (digest(item), locate(), item)
@@ -59,22 +60,25 @@ def make_marker(
 
 
 def make_question(first: Occurrence) -> tuple[RecordPlace, Placed]:
-    """Return the record for a call. Its digest is its place, so it decides the random numbers."""
+    """Return the origin and the input record for the call that a group of equal items shares.
+
+    The item's digest serves as its seed path, and so determines the call's random numbers.
+    """
     return first.origin, Placed(first.digest, without_place(first.item))
 
 
 def join_questions(questions: list[Placed]) -> Placed:
-    """Return the record for the call of a batch."""
+    """Combine the input records of several calls into one record for a batch call."""
     return Placed(" ".join(one.place for one in questions), [one.item for one in questions])
 
 
 def split_answers(answered: Any) -> list[tuple[str, bytes]]:
-    """Return the digest and the answer of each good item of a batch."""
+    """Return the digest and the pickled result of each item in a batch that did not fail."""
     return [pair for pair in zip(answered.place.split(), answered.item, strict=True) if pair[1]]
 
 
 def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes | list[bytes]:
-    """Return the answer for an item, or those for the items of a batch."""
+    """Call the function, and return its pickled result, or one pickle per item for a batch."""
     result = function(item)
     if method == "map_batches":
         return [b"" if type(one) is FailedItem else dumps(one) for one in result]
@@ -86,9 +90,10 @@ def make_answer(method: str, function: fusion.ItemFunction, item: Any) -> bytes 
 def hand_out(
     group: tuple[str, Iterable[Any]], has_default: bool = False
 ) -> Iterator[tuple[int, RecordPlace, Placed]]:
-    """Yield a record for each item of a group, which begins with its answer if there is one.
+    """Yield each item of a group of equal items, together with the result of their shared call.
 
-    Without one, the first item is a bad record already. The others become one in ``TakeAnswer``.
+    The result is the group's first value. If it is missing, the call has failed, and the first item
+    has already been reported as a bad record. The other items then fail in ``TakeAnswer``.
     """
     values = iter(group[1])
     first = next(values)
@@ -100,7 +105,7 @@ def hand_out(
 
 
 def with_answer(item: Any, answer: bytes | None) -> Placed:
-    """Return a record in which people see only the item."""
+    """Attach a pickled call result to an item, such that error messages show only the item."""
     carried: Any = (item.place if type(item) is Placed else None, answer)
     return Placed(carried, without_place(item))
 
@@ -110,7 +115,7 @@ def drop_position(handed: tuple[int, RecordPlace, Placed]) -> tuple[RecordPlace,
 
 
 class TakeAnswer(plan.PlanFunction, frozen=True):
-    """Gives the items that the step makes of a record with an answer."""
+    """Turns an item and its pickled call result (the "answer") into the step's output items."""
 
     method: str
 

@@ -1,4 +1,4 @@
-"""Turns the items of a task into the values that ``execution/reduce/file_writers.py`` writes."""
+"""Encodes a task's items for the writers in ``execution/reduce/file_writers.py``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from map_reduce.writers.formats import item_encoder, look_up_format, result_enco
 
 
 def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
-    """Return the function that encodes an item; for results, it keeps the key beside the text."""
+    """Return a function that encodes an item. For ``WriteResults``, it returns (key, encoding)."""
     if not isinstance(output, plan.WriteResults):
         return item_encoder(output.format)
     encode = result_encoder(output.format)
@@ -19,12 +19,15 @@ def make_encoder(output: plan.WriteFiles) -> Callable[[Any], Any]:
 
 
 def takes_frames(output: plan.WriteFiles) -> bool:
-    """Whether the writer of this output takes the rows of a frame in Arrow's form."""
+    """Whether the output's writer accepts whole frames as ``ArrowRows``."""
     is_parquet = look_up_format(output.format).kind == "parquet"
     return is_parquet and not isinstance(output, plan.WriteResults)
 
 
 def pairs_of_frame(rows: Any) -> Iterator[tuple[None, Any]]:
-    """Return the pairs for some ``ArrowRows``. The first has all rows, and the others are empty:
-    the task counts its items, and bounds its memory, by the number of pairs."""
+    """Return one pair per row of an ``ArrowRows``. The first pair holds all the rows.
+
+    The other pairs are empty placeholders. They are needed because a task counts its items, and
+    limits its memory, by the number of pairs.
+    """
     return chain([(None, rows)], repeat((None, None), len(rows) - 1))

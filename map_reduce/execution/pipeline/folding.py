@@ -1,4 +1,4 @@
-"""The functions of ``Pipeline.reduce``, which is a ``reduce_by_key`` with a single key."""
+"""Implements ``Pipeline.reduce`` as a ``reduce_by_key`` with a single key."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ def with_one_key(item: Any) -> tuple[str, Any]:
 def fold(
     function: Callable[[Any, Any], Any], initial: tuple[Any, ...], key: str, values: Iterable[Any]
 ) -> Any:
-    """Fold the values. ``initial`` has a first value or is empty; the function gets a copy."""
+    """Fold the values with ``function``, starting from a copy of ``initial[0]`` if there is one."""
     return functools.reduce(function, values, *copy.deepcopy(initial))

@@ -1,13 +1,13 @@
-"""Gives batches to functions as data frames, and takes the frames that functions return.
+"""Passes batches to user functions as data frames, and handles the frames that they return.
 
-Between steps, the rows of a frame stay in Arrow's form (:class:`ArrowRows`) as long as the next
-part of the chain can take them so: a step on frames, a Parquet file, a count or a table. For any
-other part they become dicts, with the values that ``read`` gives for that frame.
+Between steps, the rows of a frame stay in Arrow format (:class:`ArrowRows`) as long as the next
+consumer supports it: a step on frames, a Parquet file, a count or a table. For any other consumer
+they are converted to dicts, with the same values that ``read`` produces for that frame.
 
     Parquet ─ record batches ─▶ step ─ ArrowRows ─▶ step ─ ArrowRows ─▶ Parquet
     other items ──────────────▶      ─ dicts ─▶ other steps
 
-This module is imported only if a pipeline has frames.
+This module is imported only if a pipeline uses frames.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _FRAME_MAKERS: dict[str, Callable[[Any], Any]] = {
 def call_with_frame(
     function: ItemFunction, format: str, batch: list[Any], schema: Schema = UNKNOWN
 ) -> Any:
-    """Return the result of a function for a batch, which it gets as a frame of this format."""
+    """Convert a batch to a data frame of the given format, and call the function with it."""
     table = items_to_table(batch, None, TableTypes("frame", schema))
     result = function(_FRAME_MAKERS[format](table))
     return _await_result(result) if inspect.isawaitable(result) else as_frame_or_items(result)
@@ -60,13 +60,14 @@ async def _await_result(result: Awaitable[Any]) -> Any:
 
 
 class FrameRecord(list[ArrowRows]):
-    """The rows of one frame. They can be from several record batches, and from several files."""
+    """The rows of one frame, which can span several record batches and several files."""
 
 
 def cut_into_frames(size: int, batches: Iterator[Batch]) -> Iterator[Batch]:
-    """Replace records that are record batches by frames of ``size`` rows, and a shorter last one.
+    """Regroup Arrow record batches into frames of ``size`` rows. The last frame can be shorter.
 
-    A frame has the place of its last row, as errors speak of "the batch that ends with" a record.
+    A frame's key is the number of its last row, because error messages refer to "the batch that
+    ends with" a record.
     """
     frame = FrameRecord()
     rows_before = 0
@@ -99,18 +100,19 @@ def _to_rows(record_batch: Any) -> ArrowRows:
 def in_frames(
     function: ItemFunction, size: int, label: StepLabel, rest: ItemChain, *, reads_batches: bool
 ) -> ItemChain:
-    """Replace each ``size`` rows by the items that the function returns for them.
+    """Return a chain that calls the function for every ``size`` rows, and passes on its results.
 
     Args:
-        function: gets a list of items and :class:`ArrowRows`.
-        reads_batches: whether each item is a record batch or a frame, whose rows are meant.
+        function: receives a list that can contain both single items and :class:`ArrowRows`.
+        reads_batches: whether each incoming item is a record batch or frame that holds many rows.
     """
     held: list[Any] = []
     missing, rows_read = size, StepCount(ROWS_READ)
 
     def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
         nonlocal held, missing
-        missing = missing if held else size  # an incomplete batch can have been taken away
+        # The batcher may have removed an incomplete batch since the last call.
+        missing = missing if held else size
         for item in items:
             if type(item) is FrameRecord:
                 rows_read.items_out += sum(map(len, item))

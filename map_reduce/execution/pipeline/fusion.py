@@ -1,11 +1,12 @@
-"""Fuses the operations on items into one stream.
+"""Fuses a stage's item operations into a single stream of generators.
 
-Each operation is put in front of an :class:`ItemChain`, which is all that follows it, and gives a
-new one. A chain takes items, and returns the pairs for the task's collector.
+An :class:`ItemChain` takes items, and returns the pairs for the task's collector. Chains are built
+from back to front: prepending an operation to a chain creates a new chain.
 
-Each step is a generator that takes one item at a time from the step before it. So no items pile up
-between steps, an item that is dropped costs nothing more, and the record that was read last is the
-one that is being worked on. The innermost marked frame tells which step is running.
+Each step is a generator that pulls one item at a time from the previous step. As a result, items
+do not accumulate between steps, a dropped item causes no further work, and the most recently read
+record is always the one being processed. The innermost labelled stack frame identifies the running
+step (``current_step.py``).
 """
 
 from __future__ import annotations
@@ -30,16 +31,19 @@ from map_reduce.execution.skipping.record_steps import Batcher, ItemStream, Step
 from map_reduce.execution.step_failures import StepFailure, StepLabel
 
 ITEMS_AT_FIRST = 1 << 4
-"""Number of items in the first list that is taken from a generator."""
+"""Number of items in the first chunk that is read from a generator."""
 
 ITEMS_AT_A_TIME = 1 << 12
-"""Maximum number of items in a later list."""
+"""Maximum number of items per chunk that is read from a generator."""
 
 LIST_BYTES_MAX = 4 << 20
-"""Approximate maximum size of such a list."""
+"""Approximate maximum size in bytes of a chunk that is read from a generator."""
 
 LIST_S_MAX = 0.01
-"""Approximate maximum time to fill it. Some objects hide their size, but take time to make."""
+"""Approximate maximum time to read one chunk from a generator.
+
+This also limits memory for objects that do not report their true size, but are slow to create.
+"""
 
 _SEVERAL: Any = object()
 
@@ -48,16 +52,16 @@ ItemPairs = Iterable[Any]
 
 
 class ItemChain(NamedTuple):
-    """Some operations, up to the end of a stage.
+    """A fused sequence of operations that extends to the end of a stage.
 
     Attributes:
-        many: returns the pairs of some items. It takes each item only when more pairs are needed.
-        end: returns the pairs of the items that are still held, after the last one.
-        frame: takes the rows of a frame as ``ArrowRows``; None if they have to become dicts.
-        counts: those of its steps, in their order.
-        lookup: that of a join which gets all items, and before which no function sees them.
-        join_at: the position of that join among the steps.
-        batcher: that of its first step, if this was made by :func:`over_batches`.
+        many: returns the pairs for an iterable of items, which it consumes lazily.
+        end: returns the pairs for any items that are still buffered after the last input item.
+        frame: takes a frame's rows as ``ArrowRows``; None if the rows must be converted to dicts.
+        counts: the item counters of the chain's steps, in step order.
+        lookup: the lookup of a join that receives all items before any user function sees them.
+        join_at: the index of that join among the steps.
+        batcher: the batcher of the first step, if :func:`over_batches` created that step.
     """
 
     many: ItemStream
@@ -69,12 +73,12 @@ class ItemChain(NamedTuple):
     batcher: Batcher | None = None
 
     def one(self, item: Any) -> Iterator[Any]:
-        """Return the pairs of a single item."""
+        """Return the pairs for a single item."""
         return self.many((item,))
 
 
 AS_PAIRS = ItemChain(iter)
-"""The end of a stage whose items are its pairs."""
+"""Terminal chain for a stage whose items already are (key, value) pairs."""
 
 AS_VALUES = ItemChain(lambda items: zip(repeat(None), items))
 
@@ -82,18 +86,18 @@ AS_MARKS = ItemChain(
     lambda items: ((None, None) for _ in items),
     frame=lambda rows: repeat((None, None), len(rows)),
 )
-"""The end of a stage that only counts its items, so that they need not pickle."""
+"""Terminal chain for a stage that only counts. It drops the items, so they need not pickle."""
 
 AS_KEYS = ItemChain(lambda keys: zip(keys, repeat(1)))
 
 
 def keyed_by(get_key: Callable[[], Any]) -> ItemChain:
-    """Return the end of a stage that gives each item a key which depends on its record alone."""
+    """Return a terminal chain that pairs each item with a key derived from the current record."""
     return ItemChain(lambda items: ((get_key(), item) for item in items))
 
 
 def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Return the chain that begins with a generator of the label, a count and the items."""
+    """Return a new chain that runs the generator ``step(label, count, items)`` before ``rest``."""
     count = StepCount(label)
     many = rest.many
     return ItemChain(
@@ -102,7 +106,7 @@ def _put_before(step: Callable[..., Iterator[Any]], label: StepLabel, rest: Item
 
 
 def transform(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Replace each item by the function's result."""
+    """Prepend a step that replaces each item with the function's result."""
     return _put_before(partial(running_as(label, _transform), function), label, rest)
 
 
@@ -111,8 +115,8 @@ def _transform(
 ) -> Iterator[Any]:
     """Yield the function's result for each item.
 
-    As in the other steps, only the call is inside the inner ``try``. So an error of an earlier
-    step, or the closing of this generator, is not blamed on this step.
+    As in the other steps, the inner ``try`` covers only the call. This way, neither an error in an
+    earlier step nor the closing of this generator is attributed to this step.
     """
     passed = 0
     try:
@@ -129,14 +133,15 @@ def _transform(
 
 
 def drop_columns(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Do what :func:`transform` does, for a function that leaves the keys of joins as they are."""
+    """Like :func:`transform`, for a function that does not modify the key columns of joins."""
     return transform(function, label, rest)._replace(lookup=rest.lookup, join_at=rest.join_at + 1)
 
 
 def select(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Keep the items for which the function's result is true.
+    """Prepend a step that keeps the items for which the function returns a true value.
 
-    The function gets every item. But a lazy row is not made whole if a join drops it next.
+    The function sees every item. However, a lazy row is not fully decoded if the following join
+    would drop it.
     """
     step = partial(running_as(label, _select), function, RowNarrower(function), rest)
     return _put_before(step, label, rest)
@@ -151,8 +156,8 @@ def _select(
     items: Any,
 ) -> Iterator[Any]:
     lookup = rest.lookup
-    # Narrow rows pay only if few are needed whole, which are those that pass both this filter and
-    # the join after it.
+    # Narrowing rows pays off only if few must be fully decoded, namely those that pass both this
+    # filter and the following join.
     needed = count.items_out
     if lookup is not None:
         needed = min(needed, rest.counts[rest.join_at].items_out)
@@ -184,7 +189,7 @@ def _select(
 
 
 def expand(function: ItemFunction, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Replace each item by all the items that the function returns."""
+    """Prepend a step that replaces each item with all the items that the function returns."""
     step = running_as(label, _expand)
     if rest.frame is None:
         return _put_before(partial(step, function, None), label, rest)
@@ -215,7 +220,8 @@ def _expand(
 ) -> Iterator[Any]:
     """Yield all items that the function returns for each item.
 
-    If ``frames`` is a list, stop at a result that stays in Arrow's form, and add it there.
+    If ``frames`` is a list, stop at the first result that can stay in Arrow format, and append that
+    result to ``frames``.
     """
     passed = 0
     try:
@@ -236,7 +242,9 @@ def _expand(
                     count.latest += len(some)
                     passed += len(some)
                     yield from some
-                    del some  # this reference would count as one of the generator
+                    # Drop this reference, or ``_in_lists`` would assume that the user's generator
+                    # still holds the items.
+                    del some
             elif rows:
                 frames.append(rows)
                 return
@@ -245,14 +253,15 @@ def _expand(
 
 
 class Lookup(NamedTuple):
-    """How a join finds the result for an item with a plain key, without calls of functions.
+    """The data for a join's fast path, which matches plain keys without any function calls.
 
     Attributes:
-        names: the key's column names in a dict, or its positions in a tuple or list.
+        names: the key's column names in a dict, or its indexes in a tuple or list.
         first, later: as in ``JoinTable``.
-        keeps: True or False: the result is the item, if it has a match or if it has none. None: it
-            is a pair, with the item on the left if ``is_left``, and then ``extra``.
-        count_unchecked: returns how many more keys ``join`` has to see for its checks.
+        keeps: True keeps the items that have a match, and False keeps those that have none. With
+            None, each result is a pair followed by ``extra``, with the item on the left if
+            ``is_left``.
+        count_unchecked: returns how many more keys must pass through ``join`` for its key checks.
     """
 
     names: tuple[Any, ...]
@@ -265,13 +274,13 @@ class Lookup(NamedTuple):
     count_unchecked: Callable[[], int]
 
     def skip_rows(self, items: Iterable[Any]) -> None:
-        """If the items are lazy rows, let them skip those that the join would drop."""
+        """If the items are lazy rows, make their reader skip the rows that the join would drop."""
         if self.keeps is not None or not self.keeps_unmatched:
             skip_by_key(items, self.names, self.first, self.keeps is not False)
 
 
 def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Do what :func:`expand` does with ``join``, which is called only for unusual items."""
+    """Like :func:`expand` with ``join``, but use ``lookup`` instead of a call where possible."""
     quick = running_as(label, _probe)
     general = running_as(label, _expand)
 
@@ -288,7 +297,7 @@ def probe(join: ItemFunction, lookup: Lookup, label: StepLabel, rest: ItemChain)
 def _probe(
     join: ItemFunction, lookup: Lookup, label: StepLabel, count: StepCount, items: Iterable[Any]
 ) -> Iterator[Any]:
-    """Yield the joined items. The cases are in one loop, to save a call for each item."""
+    """Yield the joined items. All cases are inlined in one loop to avoid a call per item."""
     names, first, later, keeps, keeps_unmatched, is_left, extra, _ = lookup
     lookup.skip_rows(items)
     passed = 0
@@ -344,13 +353,15 @@ def _probe(
 def _is_frame(results: Any) -> bool:
     if not hasattr(results, "__arrow_c_stream__"):
         return False
-    from map_reduce.readers.frames import is_frame  # late: few pipelines have frames
+    # Imported lazily, because few pipelines use frames.
+    from map_reduce.readers.frames import is_frame
 
     return is_frame(results)
 
 
 def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
-    """Return the results of a function as ``ArrowRows``; None unless they are a frame that fits."""
+    """Return a function's result as ``ArrowRows``, or None unless it is an Arrow-compatible
+    frame."""
     try:
         if not _is_frame(results):
             return None
@@ -362,10 +373,11 @@ def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
 
 
 def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> Iterator[list[Any]]:
-    """Yield the results of a function for an item in lists that take little memory.
+    """Yield a function's results for one item in chunks of bounded size.
 
-    A generator can change an item after it has yielded it, and on a list the next step would see
-    the change. So the items that it still holds wait for the next list.
+    A generator can mutate an item after yielding it, and because of the buffering, the next step
+    would see the mutation. Items that the generator still references are therefore held back for
+    the next chunk.
     """
     held: list[Any] = []
     length = ITEMS_AT_FIRST
@@ -373,7 +385,8 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
         remaining = iterate_results(results)
         may_change = remaining is results
         while True:
-            # Ask for more than is held, so that the loop advances even if no item can go on.
+            # Request more items than are held back, so that the loop advances even if none of them
+            # can be released.
             wanted = max(length, 2 * len(held))
             start_s = time.perf_counter()
             count.has_moved = True
@@ -386,7 +399,8 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
             items = held[:finished]
             held = held[finished:]
             yield items
-            del items  # this reference would count as one of the generator
+            # Drop this reference, or it would look as if the user's generator still held the items.
+            del items
     except GeneratorExit:
         raise
     except BaseException as error:
@@ -397,14 +411,14 @@ def _in_lists(results: Any, label: StepLabel, item: Any, count: StepCount) -> It
 
 
 def choose_length(items: list[Any], start_s: float) -> int:
-    """Return the length of the list after this one, which was filled since ``start_s``."""
+    """Return the length of the next chunk, given the current one and when filling it started."""
     in_time = len(items) * LIST_S_MAX / max(time.perf_counter() - start_s, 1e-9)
     fitting = min(int(in_time), LIST_BYTES_MAX // estimate_bytes(items[-1]))
     return max(2, min(8 * len(items), fitting, ITEMS_AT_A_TIME))
 
 
 def estimate_bytes(item: Any) -> int:
-    """Return about the size of an item, from the first objects of its upper levels."""
+    """Estimate an item's size in bytes by sampling the top levels of its object graph."""
     level = [item]
     total = 1
     for _ in range(3):
@@ -415,13 +429,14 @@ def estimate_bytes(item: Any) -> int:
 
 
 def _count_finished(items: list[Any]) -> int:
-    """Return how many items come before the first one that other code can still change."""
+    """Return the number of items before the first item that other code can still mutate."""
     in_use = objects_in_use(items) if can_change(items) else {}
     return next(iter(positions_with(in_use, items)), len(items))
 
 
 def iterate_results(results: Any) -> Iterator[Any]:
-    """Return an iterator over a function's results. Raises TypeError if they are a single item."""
+    """Return an iterator over a function's results. Raises TypeError if they are not a
+    collection."""
     if _is_frame(results):
         from map_reduce.readers.frames import DataFrameRows
 
@@ -437,9 +452,9 @@ def iterate_results(results: Any) -> Iterator[Any]:
             f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
             f"its {parts} would become the items. Return {advice}"
         )
-        # A string or a dict in place of a list can be a service's error response.
+        # A string or dict instead of a list can be a service's error response, so a retry may help.
         raise error if is_table else allow_retry(error)
-    # The scalars of NumPy have these methods too, but cannot be iterated.
+    # NumPy scalars have these methods too, but are not iterable.
     has_methods = hasattr(results, "__iter__") or hasattr(results, "__getitem__")
     if not has_methods or getattr(results, "ndim", None) == 0:
         error = TypeError(
@@ -451,7 +466,8 @@ def iterate_results(results: Any) -> Iterator[Any]:
 
 
 def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Replace each ``size`` items by the items that the function returns for their list."""
+    """Prepend a step that calls the function for every ``size`` items, and passes on its
+    results."""
     held: list[Any] = []
 
     def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
@@ -476,7 +492,8 @@ def over_batches(
     label: StepLabel,
     rest: ItemChain,
 ) -> ItemChain:
-    """Call the function for each batch that ``fill`` makes of items, and for the incomplete one."""
+    """Prepend a step that calls the function for each batch from ``fill``, and for the
+    remainder."""
     expanded = expand(function, label, rest)
     fill = running_as(label, fill)
     batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
@@ -491,15 +508,17 @@ def over_batches(
 
 
 def leading_to(rest: ItemChain) -> ItemChain:
-    """Return the end of a chain that gives items to ``rest``, and frames if it takes them."""
+    """Return a terminal chain that outputs items for ``rest``, and frames if ``rest`` takes
+    them."""
     return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 
 
 def _without_origin(run: Callable[[list[Any]], ItemPairs], batch: list[Any]) -> ItemPairs:
-    """Return the pairs of a batch. Meanwhile ``origin()`` raises, as a batch has many records."""
+    """Return the pairs for a batch, with ``origin()`` disabled because a batch has many records."""
 
     def in_lists() -> Iterator[list[Any]]:
-        pairs = chain.from_iterable(map(run, [batch]))  # ``run`` itself can call functions
+        # Call ``run`` lazily, because it can itself call user functions.
+        pairs = chain.from_iterable(map(run, [batch]))
         length = ITEMS_AT_FIRST
         while True:
             start_s = time.perf_counter()

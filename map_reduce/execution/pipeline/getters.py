@@ -1,7 +1,7 @@
-"""Makes one function of the getters of several values, since a call for each column costs more
-than all else that a step does with a row.
+"""Compiles the getters of several values into a single function.
 
-The code of such a function has only numbered variables, and no text from the user.
+A function call per column would cost more than everything else that a step does with a row. The
+generated source contains only numbered variables, and never a string from the user.
 """
 
 from __future__ import annotations
@@ -23,16 +23,20 @@ _FROM_COLUMN = """
         value_{0} = MISSING
     if value_{0} is MISSING:
         value_{0} = get_{0}(item)"""
-"""The getter also finds nested columns and attributes, or says what is missing."""
+"""Source template that reads a column by indexing.
+
+It falls back to the getter, which also finds nested columns and attributes, or reports what is
+missing.
+"""
 
 
 def fuse_getters(
     sources: Sequence[Any], getters: Sequence[Callable[[Any], Any]], result: str, **constants: Any
 ) -> Callable[[Any], Any]:
-    """Return a function that takes the value of each source from an item, in their order.
+    """Return a function that extracts each source's value from an item, in order.
 
     Args:
-        result: an expression of ``value_0``, ``value_1`` and so on, and of the constants.
+        result: the expression to return. It can use ``value_0``, ``value_1``, … and the constants.
     """
     variables: dict[str, Any] = {"__name__": __name__, "MISSING": MISSING, **constants}
     for at, (source, getter) in enumerate(zip(sources, getters, strict=True)):
@@ -43,7 +47,7 @@ def fuse_getters(
 
 
 def write_tuple(start: int, end: int) -> str:
-    """Return the expression for a tuple of the values with these numbers."""
+    """Return the source code for a tuple of the values numbered from ``start`` to ``end - 1``."""
     return f"({''.join(f'value_{at}, ' for at in range(start, end))})"
 
 

@@ -1,10 +1,11 @@
-"""Gives their functions to the tasks of an ordinary job whose map has limits for its calls.
+"""Provides the task functions for a classic job whose map function has call limits.
 
 ::
 
     1. store the arguments of map ─▶ 2. call it, and store its pairs ─▶ 3. shuffle and reduce
 
-Pairs are checked as soon as their call has ended, so that a mistake does not cost all calls.
+Pairs are validated as soon as their call returns, so that a bug is detected before all calls have
+been made.
 """
 
 from __future__ import annotations
@@ -43,16 +44,16 @@ CALL_STAGE = 2
 
 
 class JobProgram(StagedFunctions):
-    """The functions of such a job.
+    """The functions of a three-stage job whose map function has call limits.
 
     Args:
         reducing: the fields of the job's ``JobFunctions`` that follow ``map``.
-        passes_keys: if not, map ignores its first argument and gets None. So the cache finds the
-            result for a line that has moved.
-        records_max: how many records of each split are mapped; None: all.
+        passes_keys: if false, map ignores its first argument and receives None. This lets the cache
+            find the result for a line that has moved.
+        records_max: the maximum number of records to map per split, or None for all.
 
     Attributes:
-        seeded: map with what is needed to seed its calls, if the job has a seed.
+        seeded: the map function with the data for seeding its calls, if the job has a seed.
     """
 
     seeded: SeededMap | None = None
@@ -100,14 +101,15 @@ def _map_only(map: Callable[[Any, Any], Any], writer: type[PairWriter]) -> Loade
 
 
 class _StoringMap(PerTask):
-    """Gives the place of each record, and the arguments for its call."""
+    """The first stage's map function, which emits each record's location and call arguments."""
 
     def __init__(
         self, task: StageTask, passes_keys: bool, records_max: int | None, seeded: SeededMap | None
     ) -> None:
         self._task = task
         self._seeded = seeded
-        self._passes_keys = passes_keys or task.is_keyed  # messages name such a record by its key
+        # Error messages identify a keyed record by its key, so the key must be stored.
+        self._passes_keys = passes_keys or task.is_keyed
         self._records_max = records_max
 
     def begin(self) -> TaskFunction:
@@ -129,12 +131,13 @@ class _StoringMap(PerTask):
 def _call_and_check(
     managed: ManagedFunction, task: StageTask, sorts: bool, _: Any, record: MapArguments
 ) -> list[tuple[Any, Any]]:
-    """Return the place of a record with the list of its pairs, if it has any."""
+    """Call map, validate its pairs, and return ``[(location, pairs)]``, or [] if there are none."""
     pairs = []
     for pair in managed(record):
         try:
             pairs.append(check_pair(pair, sorts))
-        except Exception as error:  # the methods of a user's key can raise anything
+        # The methods of a user-defined key can raise anything.
+        except Exception as error:
             raise RejectedPair(pair, error) from error
     path, unit, number = task.locate()
     return [((path, unit if path else "", number), pairs)] if pairs else []
@@ -145,7 +148,7 @@ def _stored_pairs(_: Any, pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]
 
 
 class _RecordPairsWriter(PairWriter):
-    """Writes the place of each record, and the list of its pairs."""
+    """Writes each record's location together with the list of its pairs."""
 
     def _explain_unpicklable(
         self, keys: list[Any], values: list[Any], error: Exception
@@ -159,14 +162,14 @@ class _RecordPairsWriter(PairWriter):
 
 
 class _KeySamplingWriter(_RecordPairsWriter, SamplingWriter):
-    """Also samples the keys of the pairs."""
+    """A ``_RecordPairsWriter`` that also samples the pairs' keys, for a job that sorts."""
 
     def _list_keys(self) -> list[Any]:
         return [key for pairs in self.values for key, _ in pairs]
 
 
 def _find_bounds(sample: Path, partitions: int, combines: bool) -> list[Any]:
-    """Return the keys that cut the sampled pairs into ranges. Raises UnsortableKeys."""
+    """Return the keys that split the sampled pairs into ranges. Raises UnsortableKeys."""
     weights = Groups()
     for key, weight in read_sample(sample):
         weights[key].append(weight)

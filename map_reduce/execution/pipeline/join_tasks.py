@@ -1,5 +1,8 @@
-"""Holds what a worker prepares once for the tasks of a join: its table, the columns for a merge
-(``side_columns.py``), and the checks of its keys (``key_type_warnings.py``)."""
+"""Holds the state that a worker prepares once and reuses for all tasks of a join.
+
+This is the join table, the columns for ``merge=True`` (``side_columns.py``), and the checks of the
+key types (``key_type_warnings.py``).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from map_reduce.util.key_type_warnings import has_empty_cell
 
 
 class BroadcastJoin:
-    """The side of a join that every worker has. ``key`` is its key, as the user has given it."""
+    """The broadcast side of a join. ``key`` is that side's key, as the user specified it."""
 
     def __init__(
         self, operation: plan.ProbeBroadcast, key: Any, path: Path, is_packed: bool
@@ -41,8 +44,11 @@ class BroadcastJoin:
     def begin_task(
         self, operation: plan.ProbeBroadcast
     ) -> tuple[joins.ItemExpander, Lookup | None, Callable[[], None]]:
-        """Return the function that joins an item, the shortcut for usual items if there is one, and
-        a function to call after the last item."""
+        """Prepare the join for one task.
+
+        Returns the function that joins an item, the fast-path lookup if one applies, and a function
+        to call after the last item.
+        """
         extra: tuple[Any, ...] = ()
         seen: list[Any] = []
         is_stored = isinstance(operation, plan.ProbeStored)
@@ -100,7 +106,8 @@ class BroadcastJoin:
 
 
 class ShuffledJoin:
-    """The samples of both sides of a join. ``keys`` are as the user has given them."""
+    """Per-worker state of a shuffle join, from both sides' samples. ``keys`` are the user's
+    keys."""
 
     def __init__(
         self, output: plan.JoinGroups, keys: Sequence[Any], samples: Mapping[int, Path]
@@ -112,22 +119,23 @@ class ShuffledJoin:
         lefts, rights = ([key for key, weight in read_sample(path) if weight] for path in paths)
         some = key_type_warnings.spread(lefts), key_type_warnings.spread(rights)
         self._warnings = key_type_warnings.check_join_keys(*some, keys, where)
+        # An empty key can be hot. It is then replaced by cells, and the reduce function never sees
+        # it, so check the samples too.
         for key in islice({*filter(has_empty_cell, lefts)}.intersection(rights), 1):
-            self._warnings += key_type_warnings.describe_empty_match(
-                key, keys[0], where
-            )  # it can be hot
+            self._warnings += key_type_warnings.describe_empty_match(key, keys[0], where)
         if output.known:
             self._seen = [*map(side_columns.read_noted_columns, paths)]
 
     def begin_task(self, are_packed: Sequence[bool]) -> Callable[[Any, list[Any]], Iterable[Any]]:
-        """Return the reduce function. ``are_packed``: for the left side, and the right one."""
+        """Return the reduce function. ``are_packed`` has a flag for the left and the right side."""
         left, right = (partial(map, unpack_item) if one else iter for one in are_packed)
         unpackers: tuple[Any, Any] = left, right
         output, how = self._output, self._output.how
         key_type_warnings.tell(self._warnings)
 
         def join(key: Any, values: list[Any]) -> Iterable[Any]:
-            if has_empty_cell(key) and values[0][0] != values[-1][0]:  # the tags of both sides
+            # If the first and the last tag differ, the group has items from both sides.
+            if has_empty_cell(key) and values[0][0] != values[-1][0]:
                 key_type_warnings.tell(
                     key_type_warnings.describe_empty_match(key, self._key, output.label.text)
                 )

@@ -1,9 +1,10 @@
-"""Joins two sides: against a table that every worker has, or in the groups of a shuffle.
+"""Implements broadcast joins, which probe a table in every worker, and shuffle joins.
 
-In a shuffle, one key with many items would leave much of the work to one reduce task. So a *hot*
-key, as the samples of both sides show it, is replaced by several *cells*. Each item of the side
-that has more of them goes to one cell, in turn, and each item of the other side goes to all. So
-every pair meets exactly once. Items without a key match nothing, and are spread in the same way.
+In a shuffle join, a key with many items would leave much of the work to one reduce task. So each
+*hot* key, detected from the samples of both sides, is salted: it is replaced by several subkeys,
+called *cells*. The side with more items for that key distributes them round-robin over the cells,
+and the other side copies each item to all cells. Every pair of items therefore meets exactly once.
+Items without a key match nothing, and are distributed in the same way.
 """
 
 from __future__ import annotations
@@ -34,17 +35,22 @@ from map_reduce.util.key_type_warnings import KEYS_MAX
 from map_reduce.util.ordering import is_missing, is_nan
 
 RIGHT, LEFT = 0, 1
-"""The tags of shuffled items, in the order in which they reach a reduce task."""
+"""Tags that mark the side of a shuffled item. A reduce task receives the right side first."""
 
 CELLS_PER_PARTITION = 4
-"""A hot key gets this many cells for each partition that it would fill, since cells are spread by
-chance."""
+"""Number of cells that a hot key gets for each partition that it would fill.
+
+Several are needed for an even load, because cells are assigned to partitions by their hashes.
+"""
 
 ITEMS_IN_MEMORY_MAX = 1 << 12
-"""If a key has more right items, they stay in the list of its values, which can be on disk."""
+"""Maximum number of right-side items per key that are unpacked into a list.
+
+If there are more, they are read repeatedly from the key's values, which can be on disk.
+"""
 
 _CELL = "\0a cell of a join"
-"""The first element of the keys of cells."""
+"""Marker that is the first element of every cell's key."""
 
 _NO_MATCH: Any = object()
 
@@ -57,7 +63,11 @@ Unpacker = Callable[[Iterator[Any]], Iterator[Any]]
 
 
 class HotKey(NamedTuple):
-    """A key whose items are spread over cells. ``is_left_split``: which side is not copied."""
+    """A join key with so many items that they are spread over several cells.
+
+    If ``is_left_split``, the left items are distributed and the right ones copied; otherwise the
+    reverse.
+    """
 
     number: int
     cells: int
@@ -65,10 +75,10 @@ class HotKey(NamedTuple):
 
 
 def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunction:
-    """Return the function that gives an item's key, or None if that matches nothing.
+    """Return a function that computes an item's join key, or None if the item cannot match.
 
     Args:
-        seen: gets the first keys, for ``key_type_warnings.py``.
+        seen: a list that receives the first keys, for ``key_type_warnings.py``.
     """
     get_key, has_columns = key_function(key), isinstance(key, tuple)
 
@@ -89,7 +99,8 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
                 f"the key {shown(value)} cannot be used for a join: {error}; use a str, a number "
                 "or a tuple"
             ) from None
-        canonical_form(value)  # raises for a key whose copies are not equal to it
+        # This raises if a copy of the key would not be equal to the key.
+        canonical_form(value)
         return value
 
     return join_key
@@ -100,7 +111,7 @@ def _is_unknown(value: Any) -> bool:
 
 
 def make_pairs(operation: KeyForJoin) -> ItemExpander:
-    """Return the function that makes the (key, item) pair under which an item is stored."""
+    """Return a function that turns an item into the (key, item) pair to store, if any."""
     get_key, keeps_unmatched = join_key_function(operation.key), operation.keeps_unmatched
     needs_item = operation.is_left or operation.how not in ("semi", "anti")
     name = operation.key if type(operation.key) is str else None
@@ -114,7 +125,7 @@ def make_pairs(operation: KeyForJoin) -> ItemExpander:
 
 
 def make_probe(operation: ProbeBroadcast, table: JoinTable, get_key: KeyFunction) -> ItemExpander:
-    """Return the function that joins an item with the items in the table."""
+    """Return a function that joins an item with its matches in the table."""
     first, later = table
     if operation.how in ("semi", "anti"):
         is_wanted = operation.how == "semi"
@@ -138,7 +149,7 @@ def _pair_with_each(item: Any, others: list[Any], is_left: bool) -> list[Any]:
 
 
 def find_hot_keys(how: JoinKind, left: Path, right: Path, partitions: int) -> dict[Any, HotKey]:
-    """Return the keys that would fill more than a partition, by the samples of both sides."""
+    """Return the keys that would fill more than one partition, judging by both sides' samples."""
     lefts, rights = _weights(left), _weights(right)
     partition_items = (lefts.total() + rights.total()) / partitions
     hot: dict[Any, HotKey] = {}
@@ -159,10 +170,10 @@ def _weights(sample: Path) -> Counter[Any]:
 
 
 def make_router(operation: RouteForJoin, hot: dict[Any, HotKey], partitions: int) -> ItemExpander:
-    """Return the function that gives the pairs under which a stored (key, item) pair is shuffled.
+    """Return a function that turns a stored (key, item) pair into the pairs to shuffle.
 
-    The value of each is (tag, item, whether it is a copy). It depends only on the earlier pairs of
-    the task, so a task that runs again sends each item to the same cell.
+    Each shuffled value is ``(tag, item, is_copy)``. The choice of a cell depends only on the task's
+    earlier pairs, so a task that is rerun sends each item to the same cell.
     """
     tag = LEFT if operation.is_left else RIGHT
     needs_one_copy = operation.how in ("semi", "anti")
@@ -189,12 +200,13 @@ def make_router(operation: RouteForJoin, hot: dict[Any, HotKey], partitions: int
 def join_group(
     how: JoinKind, unpackers: tuple[Unpacker, Unpacker], key: Any, values: list[Any]
 ) -> Iterable[Any]:
-    """Return the results for the tagged items of one key or cell.
+    """Return the join results for the tagged items of one key or cell.
 
-    A copy is never unmatched: the sample has shown an item of the other side, in some cell.
+    A copied item never counts as unmatched, because the sample proves that some cell has an item
+    from the other side.
 
     Args:
-        unpackers: give the items of the left side, and of the right one.
+        unpackers: the functions that decode the left and the right items.
     """
     first_left = bisect_left(values, LEFT, key=_TAG)
     rights, lefts = values[:first_left], values[first_left:]
@@ -217,7 +229,7 @@ def join_group(
 
 
 def probe_stored(operation: ProbeStored, probe: ItemExpander) -> ItemExpander:
-    """Return a probe that takes (key, item) pairs. ``probe`` joins such pairs by their keys."""
+    """Adapt a probe to stored (key, item) pairs. ``probe`` must join such pairs by their keys."""
     if operation.keeps_keys:
         return probe
     get_item = (lambda pair: unpack_item(pair[1])) if operation.is_packed else _ITEM

@@ -1,4 +1,4 @@
-"""Finds the keys of items, and gives them the form in which they can be shuffled."""
+"""Extracts keys from items, and converts them to a form that can be shuffled."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from map_reduce.util.nested import MISSING, find_nested
 KeyFunction = Callable[[Any], Any]
 
 _NO_VALUE = b"\xff\x00 a cell of map-reduce without a value"
-"""Replaces None, which is no plain key."""
+"""Substitute for None in a flattened row, because None is not a plain key."""
 
 
 def key_function(key: ItemKey) -> KeyFunction:
-    """Return the function that gives an item's key."""
+    """Return a function that extracts an item's key."""
     if key is None:
         return lambda item: item
     if isinstance(key, tuple):
@@ -31,7 +31,8 @@ def key_function(key: ItemKey) -> KeyFunction:
 
 
 def as_written(key: Any) -> Any:
-    """Return a key of a plan without its wrappers, for places and for directions."""
+    """Return a key as the user specified it, without the wrappers for seeding and sort
+    direction."""
     while isinstance(key, PlanFunction) and hasattr(key, "key"):
         key = key.key
     return key
@@ -50,7 +51,7 @@ def _column_getter(name: str | int) -> KeyFunction:
 
 
 def _find_column(item: Any, name: str | int) -> Any:
-    """Return a column of a dict, an attribute of an object, or the column of a row in a pair."""
+    """Look up a name in a dict, in an object's attributes, or in a pair's rows. Can be MISSING."""
     if isinstance(item, Mapping):
         value = find_nested(item, name)
         return item.get(find_name(name, item) or name, MISSING) if value is MISSING else value
@@ -61,8 +62,11 @@ def _find_column(item: Any, name: str | int) -> Any:
 
 
 def _find_in_pair(pair: tuple[Any, ...], name: str) -> Any:
-    """Return the column of the pair's rows, as a join or a dict of reducers gives them. A missing
-    side of a join can be the one that has it."""
+    """Look up a column in a pair of rows, such as the result of a join or of a dict of reducers.
+
+    If no row has the column but a side of the join is missing, return None, since the column may
+    belong to that side.
+    """
     values = [value for row in pair if (value := _find_column(row, name)) is not MISSING]
     if any(value != values[0] and value is not values[0] for value in values[1:]):
         raise KeyError(
@@ -84,7 +88,7 @@ def _no_column_error(item: Any, name: str | int) -> Exception:
 
 
 def missing_column_error(name: str | int, names: list[str], step: str) -> KeyError:
-    """Return the error for a row that has only these other columns."""
+    """Return the error for a row without the column ``name``. ``names`` are the row's columns."""
     return KeyError(
         f"no column {name!r}{did_you_mean(str(name), names)}; the columns are "
         f"{shortened(', '.join(names))}. If only some rows have it, write "
@@ -94,9 +98,10 @@ def missing_column_error(name: str | int, names: list[str], step: str) -> KeyErr
 
 
 def frozen(value: Any) -> Any:
-    """Return a key that equals another one if the values do, even if they are dicts, lists or sets.
+    """Return a hashable equivalent of a value, even if the value contains dicts, lists or sets.
 
-    Such a key is a tuple that begins with the type, which no tuple of the user's is likely to do.
+    A dict or list becomes a tuple that starts with its type, so it is unlikely to equal a user's
+    tuple.
     """
     if type(value) in FLAT:
         return value
@@ -119,10 +124,11 @@ def frozen(value: Any) -> Any:
 
 
 def flattened(value: Any) -> Any:
-    """Return a key as :func:`frozen` does, but a row becomes a flat tuple, which is shuffled
-    much faster: a digest of its names, and its values in the order of the sorted names.
+    """Like :func:`frozen`, but convert a row to a flat tuple, which is much faster to shuffle.
 
-    Entries of the cache have the keys of :func:`frozen`, so a run with a cache cannot use these.
+    The tuple has a digest of the column names, followed by the values, sorted by column name. Cache
+    entries contain keys from :func:`frozen`, so a run that uses the cache cannot use flattened
+    keys.
     """
     if type(value) is not dict and not isinstance(value, Mapping):
         return frozen(value)
@@ -135,7 +141,7 @@ def flattened(value: Any) -> Any:
 
 @lru_cache(maxsize=256)
 def _find_layout(names: tuple[Any, ...]) -> tuple[bytes, list[str]] | None:
-    """Return the digest of some names, and the sorted names; None if one is not a text."""
+    """Return a digest of the column names and the sorted names, or None unless all are strings."""
     if not all(isinstance(name, str) for name in names):
         return None
     ordered = sorted(names, key=str.__str__)

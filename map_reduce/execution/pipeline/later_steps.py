@@ -1,11 +1,10 @@
-"""Runs the steps that follow a shuffle inside its reduce tasks, so that only their results are
-stored.
+"""Runs the steps that follow a shuffle inside its reduce tasks, so only their results are stored.
 
-A reduce task cannot give the items that it has made to others. So if the steps prove slow, it
-stores its remaining items as :class:`Deferred`, and the next stage runs the steps on those. For
-slow steps or few items, that costs next to nothing.
+A reduce task cannot hand the items that it has produced over to other workers. So if the steps turn
+out to be slow, it stores its remaining items as :class:`Deferred`, and the next stage runs the
+steps on them. If the steps are slow or the items are few, that overhead is negligible.
 
-Stored pickles name :class:`Deferred`.
+Stored pickles refer to :class:`Deferred` by name.
 """
 
 from __future__ import annotations
@@ -35,20 +34,22 @@ from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import kinds_of
 
 SLOW_ITEM_S, CHECK_S = 200e-6, 0.05
-"""The steps are slow if they take this long for each item. That is checked after each CHECK_S."""
+"""Time per item above which the steps count as slow, and the interval between checks."""
 
 STORING_ITEM_S = 20e-6
-"""If slots are idle, the steps are slow from this time on, which pays for storing an item."""
+"""Time per item above which the steps count as slow if slots are idle. It covers storing one."""
 
 SPARE_S_MAX = 0.5
-"""Quick items make up for slow ones only so far, since the last items of a sort can be the slow
-ones."""
+"""Maximum time credit that fast items can build up to offset slow ones.
+
+It is capped because, after a sort, all the slow items can come last.
+"""
 
 RESULTS_AT_A_TIME_MAX = 1 << 14
 
 
 class Deferred(NamedTuple):
-    """An item on which the steps have yet to run."""
+    """An item that the next stage still has to run through the steps after the shuffle."""
 
     item: Any
 
@@ -57,12 +58,13 @@ class Deferred(NamedTuple):
 
 
 class ReducedItems(NamedTuple):
-    """How the results of a reduce become items.
+    """Describes how the results of a reduce function are converted to items.
 
     Attributes:
-        has_keys: whether an item is a key with its result, and not only the result.
-        is_packed: see ``packing.py``.
-        needs_copies: whether results are the user's. Pickling turns their iterators into lists.
+        has_keys: whether an item is a (key, result) pair rather than just the result.
+        is_packed: whether the results are serialized rows (``packing.py``).
+        needs_copies: whether user code created the results. They are then copied by pickling, which
+            turns their iterators into lists.
     """
 
     has_keys: bool = False
@@ -71,12 +73,13 @@ class ReducedItems(NamedTuple):
 
 
 class LaterStepsWriter(ResultWriter):
-    """Takes the results of a reduce, and hands what the steps make of them to ``output``.
+    """Runs the following steps on the reduce results, and writes the steps' results to ``output``.
 
     Args:
-        steps: a chain whose pairs have the items as values; None defers all items.
-        task: is told of progress, since one key can have many items.
-        count: gets the number of the items that the reduce gives.
+        steps: a chain that emits the items as the values of its pairs. If None, all items are
+            deferred.
+        task: is notified of progress, because a single key can produce many items.
+        count: counts the items that the reduce function produces.
     """
 
     def __init__(
@@ -123,7 +126,7 @@ class LaterStepsWriter(ResultWriter):
         self._store(map(Deferred, items), None)
 
     def _while_quick(self, items: Iterator[Any]) -> Iterator[Any]:
-        """Yield items until the steps prove slow."""
+        """Yield items to the steps, and stop if the steps turn out to be slow."""
         now = time.perf_counter
         start_s = now() - self._spent_s
         count = self._items_in
@@ -143,7 +146,7 @@ class LaterStepsWriter(ResultWriter):
         self._items_in = count
 
     def _store(self, results: Iterator[Any], combiner: Reducer | None) -> None:
-        """Write results in lists that grow as long as they take little memory."""
+        """Write the results in chunks, which grow as long as their encoded size stays small."""
         output = self._output
         while some := list(islice(results, self._results_at_a_time)):
             count = len(some)
@@ -169,9 +172,10 @@ class LaterStepsWriter(ResultWriter):
 
 
 def _combine(pairs: list[Any], combiner: Reducer) -> Iterable[Any]:
-    """Return fewer pairs with the same reduction, if their keys are plain and repeat."""
+    """Apply the combiner to the pairs if their keys are plain and repeat often enough."""
     if kinds_of(pairs) != {tuple} or {*map(len, pairs)} != {2}:
-        return pairs  # the next stage explains what is wrong with them
+        # Leave malformed pairs to the next stage, which reports the error.
+        return pairs
     keys = [*map(itemgetter(0), pairs)]
     if not are_plain(keys) or 2 * len(different := dict.fromkeys(keys)) > len(keys):
         return pairs
@@ -198,7 +202,8 @@ def _explain(failed: StepFailure) -> UserCodeFailure:
 
 
 def resume(steps: ItemChain, rest: ItemChain) -> ItemChain:
-    """Return the chain of the next stage: deferred items take ``steps``, the others ``rest``."""
+    """Return the next stage's chain, which sends deferred items to ``steps``, others to
+    ``rest``."""
 
     def run(kind: type, items: Iterable[Any]) -> Iterator[Any]:
         return steps.many(map(itemgetter(0), items)) if kind is Deferred else rest.many(items)

@@ -1,4 +1,4 @@
-"""Lets a filter or a join that comes first after a table drop rows before they become dicts."""
+"""Lets a filter or join that directly follows a table drop rows before they become dicts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from map_reduce.util.native import compiled
 
 
 class _WatchedRows:
-    """Lazy rows that are taken through another iterator. All methods are those of the rows."""
+    """Proxy for lazy rows that iterates through ``watcher``, and delegates all else to the rows."""
 
     def __init__(self, rows: Any, watcher: Iterator[Any]) -> None:
         self._rows = rows
@@ -27,7 +27,7 @@ class _WatchedRows:
 
 
 def keep_lazy(items: Iterator[Any], watcher: Iterator[Any]) -> Iterable[Any]:
-    """Return an iterator that yields the items, in a form that is lazy if they are."""
+    """Return ``watcher``, an iterator over ``items``, wrapped so that lazy rows stay lazy."""
     return _WatchedRows(items, watcher) if _is_lazy(items) else watcher
 
 
@@ -38,13 +38,13 @@ def _is_lazy(items: Any) -> bool:
 def skip_by_key(
     items: Any, names: tuple[Any, ...], table: dict[Any, Any], keeps_matches: bool
 ) -> None:
-    """If the items are lazy rows, let them skip some of those that a join would drop."""
+    """If the items are lazy rows, make their reader skip rows that a join would drop."""
     if _is_lazy(items) and (columns := dict(items.columns())).keys() >= {*names}:
         items.match(tuple((name, columns[name]) for name in names), table, keeps_matches)
 
 
 class RowNarrower:
-    """Gives the function of a filter only the columns that it can see, if most rows are dropped."""
+    """Decodes only the columns that a filter function reads, if the filter drops most rows."""
 
     def __init__(self, function: Any) -> None:
         self._function = function
@@ -53,21 +53,24 @@ class RowNarrower:
         self._has_narrowed = False
 
     def narrow(self, items: Any, passed: int) -> bool:
-        """Narrow the items if they are lazy rows and that pays. Return whether they are narrowed.
+        """Restrict lazy rows to the filter's columns if worthwhile, and return whether that
+        happened.
 
         Args:
-            passed: how many of the earlier rows were needed whole.
+            passed: the number of earlier rows that had to be fully decoded.
         """
         if not _is_lazy(items):
             return False
         if not self._rows:
-            from map_reduce.util.column_usage import find_own_keys  # late: it reads bytecode
+            # Imported lazily, because only this case needs bytecode analysis.
+            from map_reduce.util.column_usage import find_own_keys
 
             self._names = find_own_keys(self._function)
         drops_most = 2 * passed <= self._rows
         self._rows += length_hint(items)
         if self._names is None or not drops_most:
-            if self._has_narrowed and type(items) is _WatchedRows:  # they serve several streams
+            # Watched rows are shared by several streams, so undo any earlier narrowing.
+            if self._has_narrowed and type(items) is _WatchedRows:
                 items.narrow(items.columns())
             return False
         seen = tuple(column for column in items.columns() if column[0] in self._names)

@@ -1,4 +1,4 @@
-"""Makes one row of each pair of a join with ``merge=True``."""
+"""Merges each pair of a join into a single row, for ``merge=True``."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ ColumnNames = tuple[Any, ...]
 
 
 class MergeRows(PlanFunction, frozen=True):
-    """Merges a pair. ``shared``: the columns of the key that have one name on both sides."""
+    """Merges a joined pair into a row. ``shared`` lists key columns named alike on both sides."""
 
     shared: ColumnNames
 
     @classmethod
     def for_keys(cls, *keys: ItemKey) -> MergeRows:
-        """Return the function for a join with this left and this right key."""
+        """Return the merge function for a join, given its left and its right key."""
         left, right = (key if isinstance(key, tuple) else (key,) for key in keys)
         pairs = zip(left, right, strict=False)
         shared = (one for one, other in pairs if not callable(one) and one == other)
@@ -52,7 +52,7 @@ class MergeRows(PlanFunction, frozen=True):
         return row
 
     def _fill(self, left: Any, right: Any, blanks: tuple[Any, Any]) -> tuple[Any, Any]:
-        """Give each side that can be missing all of its columns (``side_columns.py``)."""
+        """Fill in the absent columns of each optional side with None (``side_columns.py``)."""
         filled_left = _fill_row(left, blanks[0])
         filled_right = _fill_row(right, blanks[1])
         if left is None and isinstance(right, Mapping):
@@ -75,7 +75,7 @@ def _fill_row(row: Any, blank: dict[Any, None]) -> Any:
 def name_right_columns(
     left: ColumnNames, right: ColumnNames, shared: ColumnNames
 ) -> list[tuple[Any, Any]]:
-    """Return each column that the right row adds to the left one, with its name there."""
+    """Return (original name, merged name) for each column that the right row adds to the left."""
     keys = _find_shared(left, right, shared)
     added = [name for name in right if name not in keys]
     names = distinct_names([("", name) for name in (*left, *added)], PIPELINE)
@@ -84,7 +84,7 @@ def name_right_columns(
 
 @lru_cache(maxsize=256)
 def _find_shared(left: ColumnNames, right: ColumnNames, shared: ColumnNames) -> list[Any]:
-    """Return the columns of the key that both sides spell in the same way."""
+    """Return the key columns that have exactly the same spelling on both sides."""
     spellings = ((find_name(key, left) or key, find_name(key, right) or key) for key in shared)
     return [one for one, other in spellings if one == other and one in left and one in right]
 

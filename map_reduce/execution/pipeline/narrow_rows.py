@@ -1,4 +1,4 @@
-"""Removes the columns that no later step can see from rows, before they are stored."""
+"""Removes columns that no later step reads, before the rows are stored."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from map_reduce.util.column_names import AnySpellingRow
 
 
 class DropColumns(PlanFunction, frozen=True):
-    """Makes a row without these columns. Items that are no plain rows stay as they are."""
+    """Returns a copy of a row without the given columns. Other kinds of items pass unchanged."""
 
     names: tuple[str, ...]
 

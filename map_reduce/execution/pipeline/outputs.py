@@ -1,7 +1,8 @@
-"""Writes what the tasks of a pipeline store: items, pairs, or only what an action needs of them.
+"""Writers for the output of pipeline tasks: items, pairs, or just what an action needs.
 
-All but files are in the format of a job's results: pickled ([keys], [values]), one after another.
-If the keys are left out, the values are the items; otherwise the pairs are.
+Except for saved files, all outputs use the format of a job's results: a sequence of pickled
+``([keys], [values])`` tuples. If the keys are omitted, the values are the items. Otherwise the
+(key, value) pairs are the items.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ SAMPLED_KEYS_MAX = 512
 SAMPLE_BYTES_MAX = 32 << 10
 
 TABLE_ROWS_MIN = 64
-"""Fewer items are not worth importing the modules that make columns of them."""
+"""Minimum number of items that justifies importing the modules for columnar encoding."""
 
 _GOLDEN_RATIO = 0.6180339887498949
-"""Its multiples are spread evenly, and follow no period that an input could have."""
+"""Step for sampling. Its multiples modulo 1 are evenly spread, and match no period in the input."""
 
 
 class PairWriter(ResultWriter):
@@ -59,10 +60,10 @@ class PairWriter(ResultWriter):
 
 
 class ItemWriter(PairWriter):
-    """Writes only the values. If they are packed, their readers get the original items.
+    """Writes only the values of pairs. Packed values are unpacked when the output is unpickled.
 
     Args:
-        is_for_table: whether to write them as columns, if possible (``writers/item_columns.py``).
+        is_for_table: whether to use a columnar encoding if possible (``writers/item_columns.py``).
     """
 
     def __init__(
@@ -89,7 +90,7 @@ class ItemWriter(PairWriter):
 
 
 class BatchWriter(ItemWriter):
-    """Writes the batches for a stage of calls, and counts their items for its progress bar."""
+    """Writes the batches for a call stage, and counts their items for that stage's progress bar."""
 
     _items = 0
 
@@ -102,13 +103,13 @@ class BatchWriter(ItemWriter):
 
 
 class ReversingWriter(ItemWriter):
-    """Writes the values from the last to the first. They wait in a second file."""
+    """Writes the values in reverse order, by buffering them in a temporary file."""
 
     def __init__(self, path: Path, **options: bool) -> None:
         super().__init__(path, **options)
         self._waiting_path = path.with_name(f"{path.name}.reversed")
         self._waiting: BinaryIO = open(self._waiting_path, "w+b")  # noqa: SIM115  see close()
-        self._pieces: list[tuple[int, int]] = []  # where each is in that file, and its length
+        self._pieces: list[tuple[int, int]] = []  # (offset, length) in the temporary file
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
         return super()._encode(keys, values[::-1])
@@ -177,7 +178,7 @@ class SamplingWriter(PairWriter):
 
 
 class CountingWriter(ResultWriter):
-    """Only counts the results."""
+    """Counts the results and discards them."""
 
     def flush(self) -> None:
         self.records += len(self.keys)
@@ -186,10 +187,10 @@ class CountingWriter(ResultWriter):
 
 
 class BestWriter(ItemWriter):
-    """Writes the ``count`` values, (key, item) pairs, that come first in a stable sort.
+    """Writes the first ``count`` values in stable sort order. Each value is a (key, item) pair.
 
     Args:
-        look: gets the first pairs, before any is dropped.
+        look: a callback that inspects the first pairs, before any are dropped.
     """
 
     def __init__(
@@ -228,5 +229,5 @@ class BestWriter(ItemWriter):
 
 
 def choose_best(pairs: list[tuple[Any, Any]], count: int, reverse: bool) -> list[tuple[Any, Any]]:
-    """Return the first (key, item) pairs of a stable sort. Raises IncomparableError."""
+    """Return the first ``count`` (key, item) pairs of a stable sort. Raises IncomparableError."""
     return in_order(pairs, itemgetter(0), descending=reverse)[:count]

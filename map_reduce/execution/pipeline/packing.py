@@ -1,13 +1,14 @@
-"""Turns rows into bytes, so that the tasks which only pass them on need not unpickle them.
+"""Serializes rows individually, so that tasks which only forward them need not unpickle them.
 
-A join or a sort stores its items before it shuffles them. Each simple row is encoded by itself when
-it is stored, and stays bytes until it is needed. Items that are bytes are encoded too, and all
-others stay as they are.
+A join or a sort stores its items before it shuffles them. Each simple row is *packed* into its own
+bytes object when it is stored, and is decoded only when it is needed. Items that are already bytes
+are encoded too, to keep them distinguishable. All other items stay as they are.
 
-Rows of texts and numbers become MessagePack, which is several times as quick. Other rows become
-pickles, whose first byte would be an empty row in MessagePack.
+Rows of strings and numbers are encoded as MessagePack, which is several times faster than pickle.
+Other rows are pickled. A pickle's first byte would mean an empty row in MessagePack, so that byte
+identifies the encoding.
 
-Stored pickles name :func:`unpack_items`.
+Stored pickles refer to :func:`unpack_items` by name.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ from map_reduce.execution.shuffle.serialization import SCALARS
 from map_reduce.util.native import kinds_of
 
 PACKED_BYTES_MAX = 4 << 10
-"""Longer rows can share their long values, which one pickle of many rows holds only once."""
+"""Row size above which packing stops.
+
+Large rows may share large values, which a single pickle of many rows stores only once.
+"""
 
 ROWS_AT_A_TIME = 256
 
@@ -36,7 +40,7 @@ _decode = msgpack.Decoder().decode
 
 
 def pack_items(items: list[Any]) -> list[Any]:
-    """Return the items in their packed form."""
+    """Return the items, with simple rows and bytes objects serialized individually."""
     packed: list[Any] = []
     size = 1
     packs_rows = True
@@ -54,7 +58,7 @@ def pack_items(items: list[Any]) -> list[Any]:
 
 
 def _pack_rows(rows: list[Any]) -> list[bytes] | None:
-    """Return None unless all are simple rows."""
+    """Serialize each row, or return None unless all rows are dicts of simple values."""
     if kinds_of(rows) != {dict} or kinds_of([*chain.from_iterable(rows)]) != {str}:
         return None
     kinds = kinds_of([*chain.from_iterable(map(dict.values, rows))])
@@ -63,23 +67,25 @@ def _pack_rows(rows: list[Any]) -> list[bytes] | None:
             return [*map(msgpack.encode, rows)]
         return [pickle.dumps(row, 5) for row in rows] if kinds <= _SIMPLE else None
     except (OverflowError, UnicodeError, pickle.PicklingError, AttributeError, TypeError):
-        return None  # a huge int, half of a character, or a time zone of the user's script
+        # The cause can be a huge int, a lone surrogate, or a time zone class from the user's
+        # script.
+        return None
 
 
 def unpack_item(packed: Any) -> Any:
-    """Return the item that :func:`pack_items` received."""
+    """Decode one item that :func:`pack_items` returned."""
     if type(packed) is not bytes:
         return packed
     return pickle.loads(packed) if packed[0] == _PICKLE else _decode(packed)
 
 
 def unpack_items(packed: list[Any]) -> list[Any]:
-    """Return the items that :func:`pack_items` received."""
+    """Decode a list of items that :func:`pack_items` returned."""
     return [*map(unpack_item, packed)]
 
 
 class PackedItems:
-    """Packed items, whose pickle gives the list of the original items to any reader."""
+    """A list of packed items that unpickles as the list of the original items."""
 
     def __init__(self, packed: list[Any]) -> None:
         self._packed = packed

@@ -1,4 +1,4 @@
-"""Divides the rows of a frame among the folders of ``partition_by``, in Arrow's form."""
+"""Splits a frame's rows among the ``partition_by`` folders, without leaving Arrow format."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ _OTHER_CELL = "…"
 
 
 def pairs_by_partition(names: Sequence[str], end: ItemChain, rows: ArrowRows) -> ItemPairs:
-    """Return the pairs of ``files.pairs_of_frame`` for each partition, with that partition.
+    """Like ``files.pairs_of_frame``, but group the rows by partition, and tag each value with it.
 
     Args:
-        end: encodes single items. It gets one for each partition, to name the folder or to raise.
+        end: the chain that encodes single items. It receives one dummy row per partition, to
+            compute the folder name or raise an error.
     """
     table = rows.table
     keys = [name for name in table.column_names if name in names]
@@ -38,7 +39,7 @@ def pairs_by_partition(names: Sequence[str], end: ItemChain, rows: ArrowRows) ->
 
 
 def _group(keys: Any) -> Iterator[tuple[dict[str, Any], Any]]:
-    """Yield each different row of a table, with the numbers of the rows that are equal to it."""
+    """Yield each distinct row of a table, with the indexes of all rows that equal it."""
     from pyarrow import compute
 
     positions = [str(at) for at in range(keys.num_columns)]

@@ -1,13 +1,13 @@
-"""Writes the items of one task as several files: for each partition folder, such as ``year=2026/``,
-and within the limits for the rows and the bytes of a file.
+"""Writes one task's items as several files, split by partition folder and by file size limits.
 
-A task has one output, so its files follow one another there, and a list of them ends it. The
-script only cuts them apart (``client/pipeline/saving.py``)::
+A partition folder has a name such as ``year=2026/``. The limits apply to the rows and the bytes per
+file. A task has only one output, so its files are concatenated there, followed by an index. The
+script only has to separate them again (``client/pipeline/saving.py``)::
 
     ┌ file ┐┌ file ┐ … ┌ list of PartitionFile ┐┌ length of the list ┐
 
-Until the task ends, the items wait on disk. Then one file is written after the other, so neither
-memory nor the number of open files grows with the data.
+The items are buffered on disk until the task finishes. The files are then written one at a time, so
+neither memory use nor the number of open files grows with the data.
 """
 
 from __future__ import annotations
@@ -47,19 +47,20 @@ from map_reduce.writers.values import to_scalar
 PIECE_BYTES = 1 << 20
 
 _SIDE = "partition"
-"""The side of a part's columns, if they are those of ``partition_by``."""
+"""Tag that marks the ``partition_by`` columns in ``OutputPart.columns``."""
 
 _LIMITS_SIDE = "limits"
-"""The side of a further column, whose name is the ``FileLimits`` as JSON."""
+"""Tag of an extra entry in ``OutputPart.columns``, whose name is the ``FileLimits`` as JSON."""
 
 _LENGTH_BYTES = 8
 
 Partition = tuple[str, str]
-"""A folder, and the names of the types of its values."""
+"""A partition's folder, and the comma-separated type names of its column values."""
 
 
 class PartitionFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file in a task's output. Its part describes it, but has no contents."""
+    """Index entry for a file in a task's output. ``part`` has its metadata, but not its
+    contents."""
 
     folder: str
     size_bytes: int
@@ -67,9 +68,9 @@ class PartitionFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 def partition_encoder(format: str, names: Sequence[str]) -> Callable[[Any], tuple[Partition, Any]]:
-    """Return the function that gives an item's partition, and its encoded row.
+    """Return a function that computes an item's partition and its encoded row.
 
-    Parquet files leave out these columns, as other readers expect. Files of text keep them.
+    Parquet files omit the partition columns, as other readers expect. Text formats keep them.
     """
     encode, leaves_out = item_encoder(format), look_up_format(format).kind == "parquet"
 
@@ -96,7 +97,8 @@ def partition_encoder(format: str, names: Sequence[str]) -> Callable[[Any], tupl
 def _find_value(item: Any, name: str, fields: list[str], cells: list[Any]) -> Any:
     count = fields.count(name)
     if not count and type(item) is tuple and any(half is None for half in item):
-        return None  # the missing side of a join
+        # The column may belong to the missing side of a join.
+        return None
     if count != 1:
         reason = f"it has {'several columns' if count else 'no column'} {name!r}"
         raise _partition_error(item, reason, f"Its columns are {', '.join(fields)}")
@@ -107,7 +109,7 @@ def _find_value(item: Any, name: str, fields: list[str], cells: list[Any]) -> An
         plain = value.value if isinstance(value, enum.Enum) else value.item()
         if type(plain) in (str, int, bool, date):
             return plain
-    elif to_scalar(value) is None:  # the missing values of pandas
+    elif to_scalar(value) is None:  # This covers pandas' markers for missing values.
         return None
     reason = f"its {name!r} is of type {type(value).__name__}, not a str, int, bool, date or None"
     raise _partition_error(item, reason, "Convert the column with assign()")
@@ -118,7 +120,11 @@ def _partition_error(item: Any, reason: str, advice: str) -> Exception:
 
 
 class PartitionWriter(ResultWriter):
-    """Its values are those of :func:`partition_encoder`, or without ``names`` just the rows."""
+    """Writes a task's rows as several files in one output.
+
+    The values must come from :func:`partition_encoder`. If ``names`` is empty, they are just the
+    encoded rows.
+    """
 
     def __init__(
         self,
@@ -216,24 +222,24 @@ class PartitionWriter(ResultWriter):
 
 
 def partition_names(parts: Iterable[OutputPart]) -> tuple[str, ...]:
-    """Return the ``partition_by`` with which these parts were written."""
+    """Return the ``partition_by`` columns with which these parts were written."""
     columns = next((part.columns for part in parts), ())
     return tuple(name for side, name in columns if side == _SIDE)
 
 
 def written_limits(parts: Iterable[OutputPart]) -> FileLimits:
-    """Return the limits with which these parts were written."""
+    """Return the file size limits with which these parts were written."""
     text = dict(next((part.columns for part in parts), ())).get(_LIMITS_SIDE)
     return NO_LIMITS if text is None else FileLimits(*msgspec.json.decode(text))
 
 
 def has_several_files(part: OutputPart) -> bool:
-    """Whether a :class:`PartitionWriter` has written this part."""
+    """Whether the part was written by a :class:`PartitionWriter`, and so can hold several files."""
     return any(side in (_SIDE, _LIMITS_SIDE) for side, _ in part.columns)
 
 
 def list_files(output: BinaryIO) -> list[PartitionFile]:
-    """Return the files in a task's output, and go to the start of the first."""
+    """Read the index of the files in a task's output, and seek to the start of the first file."""
     end = output.seek(-_LENGTH_BYTES, os.SEEK_END)
     length = int.from_bytes(output.read(), "big")
     output.seek(end - length)
@@ -243,7 +249,7 @@ def list_files(output: BinaryIO) -> list[PartitionFile]:
 
 
 def copy_file(file: PartitionFile, output: BinaryIO, path: Path) -> None:
-    """Copy the next file of a task's output."""
+    """Copy the file at the current position of a task's output to ``path``."""
     with open_for_writing(path) as copy:
         for start in range(0, file.size_bytes, PIECE_BYTES):
             copy.write(output.read(min(PIECE_BYTES, file.size_bytes - start)))

@@ -1,4 +1,7 @@
-"""Runs operations on items that carry their places (``client/pipeline/planning/seed_paths.py``)."""
+"""Runs operations on items that carry a seed path, which the names here call a "place".
+
+``client/pipeline/planning/seed_paths.py`` describes how seed paths are assigned.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,16 @@ from map_reduce.execution.seeding import HarmlessSeeder, Seeder
 from map_reduce.util.harmless import is_flat
 
 RESULTS_PER_SEED = 1 << 12
-"""Later steps run while a function yields, and seed the same generators. So it is seeded anew for
-each run of this many results."""
+"""Number of results after which a generator function is reseeded.
+
+While the function is suspended, later steps run and reseed the same random number generators.
+"""
 
 
 def make_placer(
     operation: plan.PlacingOperation, locate: Callable[[], RecordPlace]
 ) -> ItemFunction:
-    """Return the function that gives an item the place of the record that is being mapped."""
+    """Return a function that tags an item with the current record's seed path or batch number."""
     if isinstance(operation, plan.NumberBatches):
         size = operation.size
         return lambda item: (locate()[2] // size, item)
@@ -42,30 +47,33 @@ def make_placer(
 
 
 def place_by_key(pair: tuple[Any, Any]) -> Placed:
-    """Give a (key, value) pair the place of its key."""
+    """Attach a seed path to a (key, value) pair, derived from its key."""
     return Placed(place_of_key(pair[0]), pair)
 
 
 def place_pair(pair: tuple[Any, ...]) -> Placed:
-    """Give a pair of a join one place. It can have a third element (``side_columns.py``)."""
+    """Combine the seed paths of a joined pair's sides into one seed path for the pair.
+
+    The pair can have a third element (``side_columns.py``).
+    """
     places, items = zip(*(side or ("", None) for side in pair[:2]), strict=True)
     return Placed(digest_text(repr(places)).hex(), items + pair[2:])
 
 
 def make_batch(group: tuple[int, list[tuple[int, Any]]]) -> Placed:
-    """Make one item of those that have the same number of a batch."""
+    """Combine the items with the same batch number into one list with a seed path."""
     number, pairs = group
     return Placed(_extend("", number), [item for _, item in pairs])
 
 
 def _extend(place: str, number: int) -> str:
-    """Return the place of a part of an item. Such places sort as their numbers do."""
+    """Return the seed path of an item's n-th child. Such paths sort in numerical order."""
     digits = f"{number:x}"
     return f"{place}\0{len(digits):x}{digits}"
 
 
 class MarkPlace(plan.PlanFunction, frozen=True):
-    """Tells the items of the second input of a concat from those of the first."""
+    """Extends seed paths so that items from the different inputs of a concat stay distinct."""
 
     number: int
 
@@ -74,7 +82,7 @@ class MarkPlace(plan.PlanFunction, frozen=True):
 
 
 class PlacedKey(plan.PlanFunction, frozen=True, dict=True):
-    """The key of a step whose items have places."""
+    """Key function for a step whose items carry seed paths."""
 
     key: plan.ItemKey
     seeder: Seeder | None
@@ -96,11 +104,12 @@ def _call(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> Any:
 
 
 def adapt(operation: plan.PlacedOperation, function: ItemFunction) -> ItemFunction:
-    """Return the function of an operation, for items with places."""
+    """Adapt an operation's function to items that carry seed paths."""
     if isinstance(operation, plan.TryBatches):
         return partial(_retry if operation.is_retry else _try_batch, function, operation.seeder)
     is_call = isinstance(operation, plan.CallPlaced)
-    seeder = None if is_call else operation.seeder  # managed calls were seeded as they were made
+    # Managed calls have already been seeded when they were made.
+    seeder = None if is_call else operation.seeder
     method = operation.method if isinstance(operation, plan.CallPlaced) else ""
     if method == "filter" or isinstance(operation, plan.FilterPlaced):
         return partial(_call, function, seeder)
@@ -117,11 +126,12 @@ def _expand(function: ItemFunction, seeder: Seeder | None, placed: Placed) -> It
         items = _in_seeded_runs(items, function, seeder, place)
     parts = place_parts(place, items)
     is_short_list = type(results) is list and len(results) < RESULTS_PER_SEED
-    return [*parts] if is_short_list else parts  # a list is not searched for items in use
+    # Prefer a list, because the next step need not scan a list for items that can still be mutated.
+    return [*parts] if is_short_list else parts
 
 
 def place_parts(place: str, items: Iterable[Any]) -> Iterator[Placed]:
-    """Give places to the items that were made of one."""
+    """Assign seed paths to the items that were produced from the item at ``place``."""
     return (Placed(_extend(place, number), item) for number, item in enumerate(items, 1))
 
 
@@ -137,7 +147,7 @@ def _in_seeded_runs(
 
 
 class _FromFailedBatch(NamedTuple):
-    """An item of a batch that has failed. It is tried again, as a batch of its own."""
+    """An item from a failed batch, which will be retried as a batch of one."""
 
     item: Any
 
@@ -151,7 +161,7 @@ def _try_batch(function: ItemFunction, seeder: Seeder | None, batch: Placed) -> 
             results = [*_expand(function, seeder, batch._replace(item=[*batch.item]))]
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  the item that is the reason raises it again
+    except Exception:  # noqa: BLE001  The bad item raises the error again when it is retried.
         numbered = enumerate(batch.item)
         return [Placed(_extend(batch.place, at), _FromFailedBatch(item)) for at, item in numbered]
     for name, amount in counts.items():

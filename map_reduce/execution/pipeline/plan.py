@@ -1,10 +1,10 @@
-"""The plan of a pipeline: frozen values that say what each task does.
+"""The plan of a pipeline: immutable values that describe what each task does.
 
-A plan is a series of *stages*. A stage maps its *feeds*, each of which is an input with the
-*operations* that are applied to its items. Then its *output* writes the items, or shuffles them.
+A plan is a sequence of *stages*. A stage maps its *feeds*. Each feed is an input, together with the
+*operations* that are applied to its items. The stage's *output* then writes or shuffles the items.
 
-The plan is pickled with the user's functions, and stored in the ring. So the names of these classes
-and of their fields are a format, and a new field needs a default.
+The plan is pickled with the user's functions, and stored in the ring. The class and field names are
+therefore part of a stored format, and every new field needs a default.
 """
 
 from __future__ import annotations
@@ -29,27 +29,32 @@ if TYPE_CHECKING:
     from map_reduce.execution.seeding import Seeder
 
 ItemKey = Callable[[Any], Any] | str | int | tuple[str | int, ...] | None
-"""How the key of an item is found: a function, a column, several columns, or the item itself."""
+"""Specifies an item's key: a function, a column, several columns, or None for the item itself."""
 
 JoinKind = Literal["inner", "left", "right", "outer", "semi", "anti"]
 
 FrameFormat = Literal["pandas", "arrow", "polars"]
 
 KnownColumns = tuple[tuple[Any, ...] | None, ...]
-"""For the left and the right side of a join: the columns that it has if it has no rows, or None if
-the side cannot be missing."""
+"""The columns to assume for the left and the right side of a join if that side has no rows.
+
+An entry is None if the side can never be missing from a pair.
+"""
 
 UNLABELLED = StepLabel(-1, "")
 
 JOINED_BYTES = 128 << 10
-"""A task for fewer stored bytes costs more than their items do. Slow tasks are divided again."""
+"""Size up to which small stored parts are merged into the input of one task.
+
+A smaller task would cost more than processing its items. Slow tasks are split again later.
+"""
 
 RECUT_BYTES = 64 << 20
-"""The most stored bytes for a task of :class:`RecutBatches`."""
+"""Maximum number of stored bytes that one :class:`RecutBatches` task reads."""
 
 
 class ItemOperation(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that is done with each item. The planner gives it the label of its step."""
+    """Base class of per-item operations. The planner sets ``label`` to identify the step."""
 
     label: StepLabel = UNLABELLED
 
@@ -59,7 +64,7 @@ class MapItems(ItemOperation, frozen=True):
 
 
 def drop_contents(item: Any) -> None:
-    """Replaces a group that is only counted, since it can be too large to store as one item."""
+    """Discard a group that is only counted, because it may be too large to store as one item."""
 
 
 class FilterItems(ItemOperation, frozen=True):
@@ -71,7 +76,8 @@ class FlatMapItems(ItemOperation, frozen=True):
 
 
 class ApplyReadyMade(ItemOperation, frozen=True):
-    """Replaces each item by the pairs that a function of :mod:`map_reduce.maps` gives for it."""
+    """Replaces each item with the pairs that a built-in map (:mod:`map_reduce.maps`) emits for
+    it."""
 
     ready_made: Callable[[Any, Any], Any]
 
@@ -86,12 +92,14 @@ class MapBatches(ItemOperation, frozen=True):
 
 
 class MapFrames(MapBatches, frozen=True):
-    """Its function is an :class:`OnFrames`, so rows can reach it in Arrow's form.
+    """A batch operation whose function is an :class:`OnFrames`, and so accepts rows in Arrow
+    format.
 
     Attributes:
-        reads_batches: whether its items are record batches of a table, whose rows are meant.
-        counts_frames: whether these are cut into frames at once, each of which is one record. A
-            task can then be divided between any two frames, and the function gets the same ones.
+        reads_batches: whether each incoming item is a table's record batch, which holds many rows.
+        counts_frames: whether the record batches are regrouped into frames as they are read, so
+            that each frame is one input record. A task can then be split between any two frames
+            without changing the frames that the function receives.
     """
 
     reads_batches: bool = False
@@ -99,28 +107,30 @@ class MapFrames(MapBatches, frozen=True):
 
 
 class KeepFrames(ItemOperation, frozen=True):
-    """Makes one item of the rows of each frame, for a table."""
+    """Passes on each frame's rows as a single item, for an action that builds a table."""
 
 
 def keep_batch(batch: list[Any]) -> list[list[Any]]:
-    """Makes one item of a batch, for a :class:`CallItems`."""
+    """Wrap a batch as a single item, to be stored for a :class:`CallItems`."""
     return [batch]
 
 
 class RecutBatches(ItemOperation, frozen=True):
-    """Moves the borders of stored batches to places that depend on content. It is the only
-    operation of its stage, and a stage of calls follows."""
+    """Regroups stored batches at content-defined boundaries (``batch_boundaries.py``).
+
+    It is the only operation of its stage, and the next stage is a call stage.
+    """
 
     size: int
 
 
 class CallItems(ItemOperation, frozen=True):
-    """A step whose calls the library manages. It is the only operation of its stage.
+    """A step whose calls the library manages, such as with retries. It is alone in its stage.
 
     Attributes:
-        method: says what becomes of the function's results.
-        batch_size: if it is not 0, the stage before has stored lists of this many items.
-        rule: that of a ``with_column``, or of a ``map`` with a default.
+        method: determines how the function's results are turned into items.
+        batch_size: if not 0, the previous stage has stored lists of this many items.
+        rule: the result rule for ``with_column``, or for ``map`` with a default.
     """
 
     function: Callable[[Any], Any]
@@ -131,23 +141,29 @@ class CallItems(ItemOperation, frozen=True):
 
     @property
     def columns(self) -> ItemKey:
-        """The columns that its function gets; None if it gets whole items."""
+        """The columns that are passed to the function, or None if it receives whole items."""
         return None if self.rule is None else self.rule.columns
 
     @property
     def has_batches(self) -> bool:
-        """Whether its function gets lists. With a seed, only the label can say that."""
+        """Whether the function receives batches. In a seeded plan, only the label reveals this."""
         return self.policy.per_item or self.label.text.partition("(")[0].endswith("map_batches")
 
     @property
     def stand_in(self) -> Callable[[], Any] | None:
-        """Returns the result for an item without a stored answer, if the step only looks answers
-        up. It does so with ``calls_max=0`` and a default."""
+        """The function that supplies the result on a cache miss, if the step makes no calls.
+
+        A step with ``calls_max=0`` and a default only looks up cached results. For other steps,
+        this is None.
+        """
         return self.rule.default if self.rule and self.policy.calls_max == 0 else None
 
 
 class SampleItems(ItemOperation, frozen=True):
-    """``depth``: how many samples come before it, so that those with one seed are independent."""
+    """Keeps a pseudo-random fraction of the items.
+
+    ``depth`` counts the preceding sample steps, so that samples with the same seed are independent.
+    """
 
     fraction: float
     seed: int
@@ -161,30 +177,33 @@ class KeepFirst(ItemOperation, frozen=True):
 
 
 def drop_key(pair: tuple[Any, Any]) -> Any:
-    """Returns the item of a pair that :class:`StoreBest` has stored."""
+    """Return the item from a (key, item) pair that :class:`StoreBest` has stored."""
     return pair[1]
 
 
 class PlaceRecords(ItemOperation, frozen=True):
-    """Gives each record of a source its place (``seed_paths.py``)."""
+    """Attaches a seed path ("place") to each record of a source. See ``seed_paths.py``."""
 
     places: InputPlaces
 
 
 class PlaceByPosition(PlaceRecords, frozen=True):
-    """Takes the position of each item as its place. The items are stored first, to count them."""
+    """Uses each item's position as its seed path. The items are stored first, to number them."""
 
     places: InputPlaces = InputPlaces()
 
 
 class NumberBatches(ItemOperation, frozen=True):
-    """Makes a (number of its batch, item) pair of each item, which is stored first as well."""
+    """Pairs each item with its batch number. The items are stored first, to number them."""
 
     size: int
 
 
 class MapPlaced(MapItems, frozen=True):
-    """Like the next four, it takes items with places. ``seeder`` seeds the function's calls."""
+    """A :class:`MapItems` for items that carry seed paths. ``seeder`` seeds the function's calls.
+
+    The next four classes are the corresponding variants of other operations.
+    """
 
     seeder: Seeder | None
 
@@ -206,11 +225,11 @@ class CallPlaced(CallItems, frozen=True):
 
 
 class CallOnce(CallPlaced, frozen=True):
-    """Gives the answers of a step with ``dedupe`` (``equal_items.py``).
+    """Makes one call per distinct item in a step with ``dedupe`` (``equal_items.py``).
 
     Attributes:
-        step_method: says what becomes of the answers.
-        stage: has stored all items of the step.
+        step_method: determines how the call results are turned into items.
+        stage: the number of the stage that has stored all of the step's items.
     """
 
     step_method: str = "map"
@@ -218,24 +237,28 @@ class CallOnce(CallPlaced, frozen=True):
 
 
 class DigestItems(ItemOperation, frozen=True):
-    """Makes (digest, origin, item) of each item. The digest covers only ``columns``, if given."""
+    """Turns each item into (digest, origin, item). If ``columns`` is set, only they are
+    digested."""
 
     columns: ItemKey = None
 
 
 class TakeAnswers(FlatMapItems, frozen=True):
-    """Ends a step with ``dedupe`` that has a rule. Like a call, it is alone in its stage."""
+    """The last operation of a ``dedupe`` step that has a result rule. It is alone in its stage."""
 
     rule: ResultRule
 
 
 class NumberOccurrences(ItemOperation, frozen=True):
-    """Makes a (digest, occurrence) pair of each item that :class:`DigestItems` has stored."""
+    """Turns each item that :class:`DigestItems` has stored into a (digest, occurrence) pair."""
 
 
 class TryBatches(FlatMapPlaced, frozen=True):
-    """Maps whole batches, and passes on the items of one that fails. The retry maps each of these
-    alone, so that only the bad ones are skipped."""
+    """Maps whole batches, and passes on the items of a failed batch unprocessed.
+
+    A second operation, with ``is_retry``, maps those items one by one, so only bad items are
+    skipped.
+    """
 
     is_retry: bool
 
@@ -245,23 +268,23 @@ PlacedOperation = MapPlaced | FilterPlaced | FlatMapPlaced | ApplyToPlaced | Cal
 
 
 class PlanFunction(msgspec.Struct, frozen=True):
-    """A function that the library adds to a plan. The cache takes its fields as the plan's own."""
+    """Base class of the library's own functions in a plan. Their fields are part of cache keys."""
 
     @property
     def direct(self) -> Callable[[Any], Any]:
-        """The quickest way to call it."""
+        """An equivalent callable with the lowest overhead per call."""
         method: Callable[[Any], Any] = self.__call__  # type: ignore[operator]
         return method
 
 
 class ResultRule(PlanFunction, frozen=True):
-    """Makes the step's item of a record and the result of its call.
+    """Builds a step's output item from an input record and the result of its call.
 
     Attributes:
-        default: returns the result for a call that has failed. It is a function, since the cache
-            knows other fields only by their ``repr``.
-        name: the column that gets the result; None if the result replaces the record.
-        columns: those that the function gets; None if it gets the record.
+        default: returns the result to use if a call has failed. It is a function because cache keys
+            identify other kinds of fields only by their ``repr``.
+        name: the column that receives the result, or None if the result replaces the record.
+        columns: the columns that are passed to the function, or None to pass the whole record.
     """
 
     default: Callable[[], Any] | None
@@ -277,7 +300,7 @@ class ResultRule(PlanFunction, frozen=True):
 
 
 def find_border(operations: Iterable[ItemOperation]) -> BorderLabel | None:
-    """Return the label of the first operation that is a border for bad items."""
+    """Return the label of the first operation whose bad items can be skipped individually."""
     return next((one.label for one in operations if isinstance(one.label, BorderLabel)), None)
 
 
@@ -288,14 +311,14 @@ def has_default(operation: ItemOperation | None) -> bool:
 
 
 class OnFrames(PlanFunction, frozen=True):
-    """Gives each batch to a function as a frame."""
+    """Passes each batch to a user function as a data frame."""
 
     function: Callable[[Any], Any]
     format: FrameFormat
 
     @property
     def modules(self) -> tuple[str, ...]:
-        """The libraries that its frames need."""
+        """The names of the libraries that this frame format requires."""
         return ("pyarrow",) if self.format == "arrow" else ("pyarrow", self.format)
 
     def __call__(self, batch: list[Any]) -> Any:
@@ -305,7 +328,7 @@ class OnFrames(PlanFunction, frozen=True):
 
 
 class OnTypedFrames(OnFrames, frozen=True):
-    """The columns of its frames have the known types."""
+    """An :class:`OnFrames` whose frames get their column types from a known schema."""
 
     schema: Schema
 
@@ -316,15 +339,18 @@ class OnTypedFrames(OnFrames, frozen=True):
 
 
 class KeyItems(ItemOperation, frozen=True):
-    """Makes a (key, item) pair of each item, with the key in the form that this step needs. For
-    "count" it makes only the key. "unique" is "distinct", except in a stable plan."""
+    """Turns each item into a (key, item) pair, with the key in the form that ``purpose`` requires.
+
+    For "count", only the key is emitted. "unique" is a faster variant of "distinct" that stable
+    plans do not use.
+    """
 
     key: ItemKey
     purpose: Literal["group", "count", "distinct", "unique", "sort", "top"]
 
 
 class NumberTies(ItemOperation, frozen=True):
-    """Prepares stored (key, item) pairs for the shuffle of a sort."""
+    """Adds positions as tie-breakers to stored (key, item) pairs, before a sort shuffles them."""
 
     reverse: bool
 
@@ -337,19 +363,23 @@ class JoinOperation(ItemOperation, frozen=True):
 
     @property
     def keeps_unmatched(self) -> bool:
-        """Whether the result has the items of this side that match nothing."""
+        """Whether the join's result includes this side's unmatched items."""
         return self.how in (("left", "outer", "anti") if self.is_left else ("right", "outer"))
 
 
 class KeyForJoin(JoinOperation, frozen=True):
-    """Makes a (key, item) pair of each item that can be in the join's result."""
+    """Turns each item into a (key, item) pair, and drops items that cannot be in the join's
+    result."""
 
     key: ItemKey
 
 
 class ProbeBroadcast(JoinOperation, frozen=True):
-    """Joins each item with the other side, which is the output of ``stage``. With ``known``, each
-    pair gets the columns of the side that can be missing (``side_columns.py``)."""
+    """Joins each item with the broadcast side, which is the output of ``stage``.
+
+    If ``known`` is set, each pair also carries the columns of the optional side
+    (``side_columns.py``).
+    """
 
     key: ItemKey
     stage: int
@@ -357,9 +387,10 @@ class ProbeBroadcast(JoinOperation, frozen=True):
 
 
 class ProbeStored(ProbeBroadcast, frozen=True):
-    """Takes the (key, item) pairs of a side that is stored already, so no key is made twice.
+    """A broadcast probe for a side that is stored as (key, item) pairs, so keys are not recomputed.
 
-    A semi join keeps their keys if ``keeps_keys``. ``is_packed``: see :class:`PlannedStage`.
+    If ``keeps_keys`` is true, a semi join keeps the keys. For ``is_packed``, see
+    :class:`PlannedStage`.
     """
 
     is_packed: bool = False
@@ -367,17 +398,19 @@ class ProbeStored(ProbeBroadcast, frozen=True):
 
 
 class RouteForJoin(JoinOperation, frozen=True):
-    """Prepares stored (key, item) pairs for the shuffle of a join. ``sides`` are the stages that
-    have stored the left and the right side."""
+    """Prepares stored (key, item) pairs for the shuffle of a join.
+
+    ``sides`` has the numbers of the stages that stored the left and the right side.
+    """
 
     sides: tuple[int, int]
 
 
 class Feed(msgspec.Struct, frozen=True):
-    """An input of a stage, and the operations that run on its items, fused into one function.
+    """An input of a stage, and the operations that run on its items as one fused function.
 
     Attributes:
-        unread: columns of its table without which its output is the same.
+        unread: the input table's columns that do not affect the output, and so need not be read.
     """
 
     input: StageInput
@@ -386,8 +419,11 @@ class Feed(msgspec.Struct, frozen=True):
 
     @property
     def batch_records(self) -> int:
-        """How many records fill its first batch, unless a filter drops some. It is 1 if there is
-        no batch, or if a record can give several items for it."""
+        """The number of records that fill the feed's first batch, if no filter drops any.
+
+        It is 1 if the feed has no batches, or if one record can contribute several items to the
+        batch.
+        """
         for operation in self.operations:
             if isinstance(operation, MapFrames) and operation.reads_batches:
                 break
@@ -399,14 +435,14 @@ class Feed(msgspec.Struct, frozen=True):
 
 
 class StageOutput(msgspec.Struct, frozen=True, kw_only=True):
-    """What a stage does with the items of its feeds. ``label`` is that of the step that asks for
-    it."""
+    """Base class for what a stage does with its items. ``label`` identifies the responsible
+    step."""
 
     label: StepLabel = UNLABELLED
 
 
 class StoreItems(StageOutput, frozen=True):
-    """Stores the items; with ``limit``, only the first ones of each task."""
+    """Stores the items. With ``limit``, each task stores at most that many."""
 
     with_origins: bool = False
     limit: int | None = None
@@ -421,28 +457,28 @@ class StorePairs(StageOutput, frozen=True):
 
 
 class StoreRows(StorePairs, frozen=True):
-    """Also notes the columns of the items (``side_columns.py``)."""
+    """A :class:`StorePairs` that also records the rows' column names (``side_columns.py``)."""
 
 
 class CountItems(StageOutput, frozen=True):
-    """Stores nothing but the number of the items."""
+    """Stores only the number of items."""
 
 
 class CountCalls(CountItems, frozen=True):
-    """Counts the records of a dry stage that need a call (``client/pipeline/estimate.py``)."""
+    """Counts the records that would need a call, in a dry run (``client/pipeline/estimate.py``)."""
 
     has_batches: bool
 
 
 class StoreBest(StageOutput, frozen=True):
-    """Stores the ``count`` (key, item) pairs of each task that come first if they are sorted."""
+    """Stores each task's first ``count`` (key, item) pairs in sort order."""
 
     count: int
     reverse: bool
 
 
 class _TableOutput(StageOutput, frozen=True, kw_only=True):
-    """``schema``: what is known of the columns, if the format stores types."""
+    """Base class of file outputs. ``schema`` has the known column types, for typed formats."""
 
     schema: Schema = UNKNOWN
     limits: FileLimits = NO_LIMITS
@@ -453,11 +489,11 @@ class WriteFiles(_TableOutput, frozen=True):
 
 
 class WriteResults(WriteFiles, frozen=True):
-    """Writes items that are pairs as a job writes its results."""
+    """Writes (key, value) items in the same format in which a job saves its results."""
 
 
 class WritePartitions(WriteFiles, frozen=True):
-    """Writes a file for each different value of these columns."""
+    """Writes separate files for each distinct combination of values in ``columns``."""
 
     columns: tuple[str, ...]
 
@@ -467,12 +503,12 @@ class Shuffle(StageOutput, frozen=True):
 
     @property
     def calls_functions(self) -> bool:
-        """Whether its reduce calls a function of the user."""
+        """Whether the reduce phase calls a user function."""
         return False
 
 
 class ReduceGroups(Shuffle, frozen=True):
-    """Gives each key with what ``reduce`` makes of its values."""
+    """Emits each key with the result of calling ``reduce`` on its values."""
 
     reduce: Callable[[Any, Any], Any]
     combine: Callable[[Any, Any], Any] | None
@@ -483,18 +519,20 @@ class ReduceGroups(Shuffle, frozen=True):
 
     @property
     def gives_user_results(self) -> bool:
-        """Whether code of the user can make its results."""
+        """Whether the results can be objects that user code has created."""
         is_own = isinstance(self.reduce, Reducer) and not self.reduce.has_user_code
         return self.calls_functions and not is_own
 
 
 class CountGroups(Shuffle, frozen=True):
-    """Counts its items, which are keys and not pairs."""
+    """Counts how often each key occurs. The incoming items are bare keys, not pairs."""
 
 
 class CollectGroups(Shuffle, frozen=True):
-    """Gives (key, values) pairs. The ``operations`` run on them before they are stored, so a group
-    need not fit in memory."""
+    """Emits a (key, values) pair for each group.
+
+    The ``operations`` run on these pairs before they are stored, so a group need not fit in memory.
+    """
 
     operations: tuple[ItemOperation, ...] = ()
 
@@ -504,19 +542,21 @@ class CollectGroups(Shuffle, frozen=True):
 
 
 class FirstOfGroups(Shuffle, frozen=True):
-    """Gives the first value of each key."""
+    """Emits the first value of each key."""
 
 
 class SortGroups(Shuffle, frozen=True):
-    """Gives all values in the order of their keys. The stage ``sample`` has stored them."""
+    """Emits all values in key order. ``sample`` is the stage that stored and sampled the pairs."""
 
     sample: int
     reverse: bool
 
 
 class JoinGroups(Shuffle, frozen=True):
-    """Gives the pairs of a join. See :class:`RouteForJoin` for ``sides``, and
-    :class:`ProbeBroadcast` for ``known``."""
+    """Emits the joined pairs of a shuffle join.
+
+    See :class:`RouteForJoin` for ``sides``, and :class:`ProbeBroadcast` for ``known``.
+    """
 
     how: JoinKind
     sides: tuple[int, int]
@@ -524,12 +564,14 @@ class JoinGroups(Shuffle, frozen=True):
 
 
 class LaterSteps(msgspec.Struct, frozen=True):
-    """The first operations of all feeds that read a shuffle, which its reduce tasks run.
+    """The operations after a shuffle that run inside its reduce tasks (``later_steps.py``).
+
+    They are the common leading operations of all feeds that read the shuffle.
 
     Attributes:
-        combiner: the ready-made reducer that gets their results next, if there is one.
-        is_counted: whether only the number of their results is needed.
-        items_min: a task with fewer items leaves them to the next stage.
+        combiner: the built-in reducer that receives the operations' results next, if any.
+        is_counted: whether only the number of results is needed.
+        items_min: a task with fewer items than this defers them to the next stage.
     """
 
     operations: tuple[ItemOperation, ...]
@@ -539,11 +581,11 @@ class LaterSteps(msgspec.Struct, frozen=True):
 
 
 class PlannedStage(msgspec.Struct, frozen=True):
-    """One pass over some feeds.
+    """A stage of a pipeline's plan, which makes one pass over its feeds.
 
     Attributes:
-        name: lists its steps, for people.
-        packs: whether it stores the rows for a join or a sort as bytes (``packing.py``).
+        name: a human-readable list of the stage's steps.
+        packs: whether rows for a join or a sort are stored as bytes (``packing.py``).
     """
 
     name: str
@@ -554,25 +596,25 @@ class PlannedStage(msgspec.Struct, frozen=True):
 
     @property
     def operations(self) -> list[ItemOperation]:
-        """All operations of the stage."""
+        """The operations of all feeds, followed by any that run on the groups of the shuffle."""
         later = self.output.operations if isinstance(self.output, CollectGroups) else ()
         return [*(operation for feed in self.feeds for operation in feed.operations), *later]
 
     @property
     def batch_size(self) -> int:
-        """The size of the stage's largest batches; 1 if it has none, or its records are batches."""
+        """The stage's largest batch size, or 1 if it has no batches or its records are batches."""
         if any(isinstance(op, MapFrames) and op.reads_batches for op in self.operations):
             return 1
         return max((op.size for op in self.operations if isinstance(op, MapBatches)), default=1)
 
     @property
     def call(self) -> CallItems | None:
-        """Its operation, if it is a stage of managed calls."""
+        """The stage's :class:`CallItems` operation, or None if this is not a call stage."""
         return next((op for op in self.feeds[0].operations if isinstance(op, CallItems)), None)
 
     @property
     def has_default(self) -> bool:
-        """Whether it belongs to a step with ``default=``."""
+        """Whether the stage belongs to a step with ``default=``."""
         return any(map(has_default, self.operations))
 
     @property
@@ -580,12 +622,15 @@ class PlannedStage(msgspec.Struct, frozen=True):
         return any(isinstance(operation, RecutBatches) for operation in self.operations)
 
     def for_nodes(self) -> Stage:
-        """Describe the stage without its functions, as the job's master needs it."""
+        """Return the description of this stage that the job's master needs, without any
+        functions."""
         output = self.output
         samples: tuple[int, ...] = ()
         if isinstance(output, SortGroups | JoinGroups):
             samples = (output.sample,) if isinstance(output, SortGroups) else output.sides
-        if self.recuts_batches:  # each end of a task is a border that an edit can move
+        # Use few, large tasks. Each task's end forces a batch boundary, which editing the input can
+        # move.
+        if self.recuts_batches:
             inputs = (self.feeds[0].input,)
             return Stage(self.name, inputs, records_at_a_time=0, joined_bytes=RECUT_BYTES)
         stores = output if isinstance(output, StoreItems) else StoreItems()
@@ -602,13 +647,13 @@ class PlannedStage(msgspec.Struct, frozen=True):
             calls=None if call is None else limits_of(call),
             joined_bytes=JOINED_BYTES if call is None and stores.limit is None else 0,
             has_default=self.has_default,
-            reduces_quickly=is_quick
-            and not isinstance(output, JoinGroups),  # it can multiply items
+            # A join is not quick, because it can multiply the number of items.
+            reduces_quickly=is_quick and not isinstance(output, JoinGroups),
         )
 
 
 def limits_of(call: CallItems) -> CallLimits:
-    """Return what a job's master needs to know of a step with calls."""
+    """Return a step's call limits, in the form that the job's master needs."""
     policy = call.policy
     stage = call.stage if isinstance(call, CallOnce) and not call.has_batches else 0
     return CallLimits(
@@ -623,18 +668,19 @@ def limits_of(call: CallItems) -> CallLimits:
 
 
 class PipelinePlan(msgspec.Struct, frozen=True):
-    """The stages of a pipeline, in the order in which they run. They are numbered from 1."""
+    """The stages of a pipeline in execution order. Stage numbers start at 1."""
 
     stages: tuple[PlannedStage, ...]
 
     def label_stages(self, not_broadcast: Container[int] = ()) -> dict[int, int]:
-        """See :func:`~map_reduce.messages.stages.label_stages`."""
+        """Return the stage numbers that users see. See
+        :func:`~map_reduce.messages.stages.label_stages`."""
         inputs = ([feed.input for feed in stage.feeds] for stage in self.stages)
         return label_stages(inputs, not_broadcast)
 
     @property
     def needs_line_numbers(self) -> bool:
-        """Whether its own operations need to know where each record comes from."""
+        """Whether the library's own operations in this plan need each record's origin."""
         return any(
             (isinstance(stage.output, StoreItems) and stage.output.with_origins)
             or any(

@@ -1,4 +1,8 @@
-"""Gives each task of a pipeline its functions, made from the plan."""
+"""Builds the map function, reduce function and writer of each pipeline task from the plan.
+
+:class:`PipelineProgram` is sent to the workers. There, it creates a ``_StageProgram`` for the
+current stage, which fuses each feed's operations into a chain (``fusion.py``).
+"""
 
 from __future__ import annotations
 
@@ -44,8 +48,10 @@ if TYPE_CHECKING:
     from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
 
 SHUFFLE_GROWTH_BYTES_MAX = 128 << 20
-"""The memory for the items in the shuffle of a join or a sort. Nothing is combined there, so it is
-no faster with more."""
+"""Memory limit for the items in the shuffle of a join or a sort.
+
+Nothing is combined in such a shuffle, so more memory would not make it faster.
+"""
 
 _FUSION_OF_METHODS = {"map": fusion.transform, "filter": fusion.select, "flat_map": fusion.expand}
 
@@ -55,24 +61,34 @@ _Value = TypeVar("_Value")
 
 
 class PipelineProgram(StagedFunctions):
-    """The functions of a pipeline's job. Its pickle is the plan."""
+    """The functions of a pipeline's job. Only the plan is pickled; workers build the functions."""
 
     is_for_table = False
-    """Whether the items become a table. It is no part of the plan, so keys of the cache do not have
-    it, and a node that does not know it simply stores items."""
+    """Whether the final items are collected into a table.
+
+    This is not part of the plan, so it does not affect cache keys, and an older node that ignores
+    it simply stores items.
+    """
 
     shared_stages = 0
-    """In how many of the last stages idle slots may share quick records. Not in the plan either."""
+    """Number of final stages in which idle slots may take over records even if they are fast.
+
+    Like ``is_for_table``, this is not part of the plan.
+    """
 
     saves_early = False
     """Whether reduce tasks may write the files of the last stage (``early_save.py``)."""
 
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
         self.plan = pipeline
-        self._stage: _StageProgram | None = None  # the last one that this process has worked for
+        # The most recent stage for which this process has run a task.
+        self._stage: _StageProgram | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """An inline job is pickled for a replay after its tasks have run in this process."""
+        """Omit the cached stage program from the pickle.
+
+        An inline job is pickled for a replay after its tasks have run in this process.
+        """
         return {**vars(self), "_stage": None}
 
     @cached_property
@@ -88,7 +104,8 @@ class PipelineProgram(StagedFunctions):
         if self._stage is None or self._stage.key != (task.stage, task.side_ends):
             self._stage = _StageProgram(task, self)
         functions = self._stage.for_task(task)
-        # After a crash, the last stage gets the items, since it can name the one that is the cause.
+        # When tracing a crash, leave saving to the last stage, which can identify the responsible
+        # item.
         if not self.saves_early or task.input is not None or task.note_step:
             return functions
         from map_reduce.execution.pipeline.early_save import find_saving_input
@@ -101,7 +118,7 @@ class PipelineProgram(StagedFunctions):
 
 
 def list_parts(pipeline: plan.PipelinePlan) -> Iterator[plan.ItemOperation | plan.StageOutput]:
-    """Yield all parts of a plan that can have functions of the user."""
+    """Yield all operations and outputs of a plan. Any of them can contain user functions."""
     for stage in pipeline.stages:
         yield from stage.operations
         yield stage.output
@@ -129,8 +146,8 @@ class _FusedMap(DivisibleMap):
     """The map function of a feed.
 
     Args:
-        fuse: returns its chain.
-        divide: returns its parts, with batches or without.
+        fuse: returns the feed's chain.
+        divide: returns the feed's chain in sections for skipping, with or without batching.
     """
 
     def __init__(
@@ -158,7 +175,7 @@ class _FusedMap(DivisibleMap):
 
 
 class _StageProgram:
-    """The functions of one stage. It reads each side input once for all tasks of its process."""
+    """The functions of one stage. Side inputs are read once, and shared by a worker's tasks."""
 
     def __init__(self, task: StageTask, program: PipelineProgram) -> None:
         pipeline = program.plan
@@ -262,15 +279,18 @@ class _StageProgram:
 
     @property
     def _gets_packed_items(self) -> bool:
-        """Whether the results of the stage's reduce are packed."""
+        """Whether the stage's reduce results are packed rows (``packing.py``)."""
         output = self._stage.output
         return isinstance(output, plan.SortGroups) and self._stages[output.sample - 1].packs
 
     def _open_for_later(
         self, later: plan.LaterSteps, task: StageTask, path: Path, digests: bool
     ) -> ResultWriter:
-        """Return a writer that runs the later steps. An attempt that looks for the cause of a crash
-        defers them, so that the next stage can name the item."""
+        """Return a writer that runs the steps after the shuffle on the reduce results.
+
+        An attempt that traces a crash defers these steps, so that the next stage can identify the
+        item.
+        """
         from map_reduce.execution.pipeline import later_steps
 
         output = self._stage.output
@@ -303,7 +323,8 @@ class _StageProgram:
         return LoadedFunctions(mapper, reduce, None, sorts=True, bounds=bounds)
 
     def _check_sort(self, output: plan.SortGroups, sample: Path) -> Warnings:
-        if not output.label.text.startswith("step "):  # it is by places
+        # A sort that is not a user's step only orders the items by their seed paths.
+        if not output.label.text.startswith("step "):
             return ()
         stage = self._stages[output.sample - 1]
         if (
@@ -351,8 +372,11 @@ class _StageProgram:
         return ItemSkipper(border, partial(can_encode, _make_encoder(saving)))
 
     def _can_multiply(self, operations: tuple[plan.ItemOperation, ...], task: StageTask) -> bool:
-        """Whether several items can reach the border after these operations together. If not, a
-        bad item has no others to take along, and the border would only cost time."""
+        """Whether these operations can turn one record into several items.
+
+        If not, skipping a bad item never discards other items, so separating them would only cost
+        time.
+        """
         last = operations[-1]
         if isinstance(last, plan.ProbeBroadcast) and self._load_side(last, task).has_repeated_keys:
             return True
@@ -372,8 +396,11 @@ class _StageProgram:
         return chain._replace(end=end)
 
     def _end_of_feed(self, task: StageTask) -> ItemChain:
-        """Return the end of a feed. If it makes groups, it checks its first keys: groups are spread
-        over so many reduce tasks that each may see only one key."""
+        """Return the terminal chain of a feed. For a grouping stage, it also checks the first keys.
+
+        The check runs here because groups are spread so widely that a reduce task may see only one
+        key.
+        """
         output = self._stage.output
         fused = _end_of_chain(output, task)
         keys = _watch_groups(self._stage) if isinstance(output, plan.CollectGroups) else None
@@ -415,7 +442,10 @@ class _StageProgram:
         return later_steps.resume(self._fuse(later.operations, rest, task), rest)
 
     def _divide_feed(self, task: StageTask, has_batches: bool) -> DividedMap:
-        """Return the parts of a feed. One that resumes later steps cannot fail, and stays whole."""
+        """Return a feed's chain in the sections between which bad records can be skipped.
+
+        A feed that resumes deferred steps cannot fail, and is not divided.
+        """
         assert task.input is not None
         earlier = self._stage.feeds[task.input].input.stage
         resumes = earlier and self._stages[earlier - 1].later
@@ -441,7 +471,7 @@ class _StageProgram:
         first = self._fuse(head, end, task, has_batches=False, skipper=skipper)
         ends = [first.end, *(chain.end for chain in reversed(chains.values()))]
         defaults = None
-        # With dedupe, the items get their defaults later, where they take their answers.
+        # With dedupe, defaults are applied later, when the items receive their call results.
         if self._stage.has_default and not isinstance(self._stage.call, plan.CallOnce):
             defaults = self._fuse(head, end, task, has_failed=True).many
         return DividedMap(
@@ -468,11 +498,11 @@ class _StageProgram:
         skipper: ItemSkipper | None = None,
         has_failed: bool = False,
     ) -> ItemChain:
-        """Return the chain of some operations.
+        """Fuse the operations into a chain that leads to ``end``.
 
         Args:
-            batchers: gets theirs, the last one first.
-            has_failed: whether the chain is for bad records, which get their step's default.
+            batchers: a list that receives the operations' batchers, in reverse order.
+            has_failed: whether the chain is for bad records, which receive their step's default.
         """
         chain = end
         for at, operation in reversed([*enumerate(operations, 1)]):
@@ -512,7 +542,7 @@ class _StageProgram:
     def _allow_none(
         self, function: fusion.ItemFunction, operation: plan.ItemOperation
     ) -> fusion.ItemFunction:
-        # With a seed, only the label distinguishes such a step from a flat_map.
+        # In a seeded plan, only the label distinguishes map_batches from flat_map.
         method = operation.label.text.partition("(")[0]
         if not (method.endswith("map_batches") or isinstance(operation, plan.TryBatches)):
             return function
@@ -523,7 +553,7 @@ class _StageProgram:
     def _item_function(
         self, operation: plan.ItemOperation, task: StageTask, has_failed: bool
     ) -> tuple[Callable[..., ItemChain], fusion.ItemFunction]:
-        """Return how an operation is fused, and its function for one item."""
+        """Return the ``fusion`` function that prepends an operation, and its per-item function."""
         match operation:
             case plan.MapItems(function=DropColumns()):
                 return fusion.drop_columns, operation.function
@@ -575,7 +605,11 @@ class _StageProgram:
         return joins.make_router(operation, hot, task.partitions)
 
     def _once(self, stage: int | str, read: Callable[[], _Value]) -> _Value:
-        """Return what ``read`` makes of the output of a stage or, for 0 or a name, of samples."""
+        """Return the cached result of ``read``, and call ``read`` on first use.
+
+        The cache key ``stage`` is the number of the stage whose output is read. For values that are
+        derived from samples, it is 0 or a name.
+        """
         if stage not in self._side_values:
             self._side_values[stage] = read()
         value: _Value = self._side_values[stage]
@@ -585,8 +619,10 @@ class _StageProgram:
 def _divide(
     operations: tuple[plan.ItemOperation, ...], has_batches: bool
 ) -> tuple[tuple[plan.ItemOperation, ...], ...]:
-    """Return the operations of the head, the batched ones, and the rest
-    (``skipping/record_steps.py``)."""
+    """Split operations into the sections "head", "batched" and "rest".
+
+    ``skipping/record_steps.py`` defines these sections.
+    """
     batched = rest = len(operations)
     for number, operation in reversed([*enumerate(operations)]):
         is_batched = isinstance(operation, plan.MapBatches)
@@ -598,7 +634,7 @@ def _divide(
 
 
 def _makes_batches(operation: plan.ItemOperation) -> bool:
-    """Whether its results are the batches for a stage of calls."""
+    """Whether the operation produces the batches for a call stage."""
     packs = getattr(operation, "function", None) is plan.keep_batch
     return packs or isinstance(operation, plan.RecutBatches)
 
@@ -618,7 +654,7 @@ def _choose_batching(operation: plan.MapBatches) -> Callable[..., ItemChain]:
 def _find_ready_made(
     operations: tuple[plan.ItemOperation, ...], output: plan.StageOutput
 ) -> Callable[[Any, Any], Any] | FigureFields | None:
-    """Return the ready-made map that gives the same pairs as a feed, if there is one."""
+    """Return a built-in map that emits the same pairs as the feed's operations, if one exists."""
     match operations, output:
         case (plan.MapItems(function=pairing),), plan.ReduceGroups():
             return _find_figure_fields(pairing)
@@ -632,7 +668,7 @@ def _find_ready_made(
 
 
 def _find_figure_fields(function: object) -> FigureFields | None:
-    """Return the columns of an ``aggregate``, if it has only names."""
+    """Return the columns that an ``aggregate`` reads, if they are all specified by name."""
     if not isinstance(function, plan.PlanFunction):
         return None
     from map_reduce.execution.pipeline.rows import KeyAndValues
@@ -647,7 +683,7 @@ def _find_figure_fields(function: object) -> FigureFields | None:
 
 
 def _watched(chain: ItemChain, task: StageTask) -> ItemChain:
-    """Return the chain, whose counts are from now on included in the attempt's metrics."""
+    """Register the chain's item counts with the attempt's metrics, and return the chain."""
     if task.meter is not None:
         task.meter.watch(chain.counts)
     return chain
@@ -656,8 +692,11 @@ def _watched(chain: ItemChain, task: StageTask) -> ItemChain:
 def _traced(
     function: fusion.ItemFunction, label: StepLabel, task: StageTask, *, expands: bool = False
 ) -> fusion.ItemFunction:
-    """Return a step's function. If the attempt traces crashes, it notes its step first, and
-    again whenever a generator of items goes on after later steps have run."""
+    """Return a step's function, wrapped to record the running step if the attempt traces crashes.
+
+    The step is recorded before each call. If the function returns a generator, the step is recorded
+    again each time the generator resumes, because later steps have run in between.
+    """
     if issubclass(type(function), plan.PlanFunction):
         function = function.direct  # type: ignore[attr-defined]
     if (note_step := task.note_step) is None:
@@ -679,12 +718,12 @@ def _traced(
 
 
 def _written_key(stage: plan.PlannedStage) -> Any:
-    """Return the key under which a stage stores its items, as the user has given it."""
+    """Return the key by which a stage stores its items, as the user specified it."""
     return as_written(getattr(stage.operations[-1], "key", None))
 
 
 def _watch_groups(stage: plan.PlannedStage) -> key_type_warnings.GroupKeys | None:
-    """Return the check for the keys of a shuffle, if a step of the user groups by them."""
+    """Return the checker for a shuffle's key types, if a user's step groups by these keys."""
     where = stage.output.label.text
     if isinstance(stage.output, plan.JoinGroups | plan.SortGroups) or not where.startswith("step "):
         return None
@@ -705,7 +744,8 @@ def _pair_function(operation: plan.KeyItems) -> fusion.ItemFunction:
     if operation.purpose == "count":
         return get_key
     if operation.purpose == "group" and issubclass(type(operation.key), plan.PlanFunction):
-        return lambda placed: (get_key(placed), placed.item)  # a group has a place of its own
+        # Drop the item's seed path, because the group gets its own.
+        return lambda placed: (get_key(placed), placed.item)
     if operation.purpose in ("group", "top"):
         return lambda item: (get_key(item), item)
     convert = {"distinct": frozen, "unique": flattened}.get(operation.purpose, sorting.sortable)

@@ -1,7 +1,7 @@
-"""Applies the ``ResultRule`` that ``with_column`` and ``default=`` give to a step with calls.
+"""Applies the ``ResultRule`` of a call step that uses ``with_column`` or ``default=``.
 
 The records of such a step are whole rows, but its function and the cache see only the values of
-some columns. So these calls are the same as those of a ``map`` over the values.
+selected columns. The calls are therefore identical to those of a ``map`` over these values.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from map_reduce.execution.pipeline.plan import CallItems, ResultRule
 
 
 def make_picker(call: CallItems) -> ItemFunction:
-    """Return the function that gives the argument of a record's call."""
+    """Return a function that extracts the call's argument from a record."""
     pick = key_function(call.columns)
     return (lambda batch: [*map(pick, batch)]) if call.rule and call.policy.per_item else pick
 
 
 def apply_rule(call: CallItems, get_result: ItemFunction, has_failed: bool) -> ItemFunction:
-    """Return the step's function for a record, or for one that has failed."""
+    """Return the step's item function. With ``has_failed``, it uses the default without a call."""
     rule = call.rule or ResultRule(None)
     if not call.policy.per_item:
         return rule.with_default if has_failed else lambda row: rule(row, get_result(row))

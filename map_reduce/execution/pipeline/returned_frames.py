@@ -1,4 +1,4 @@
-"""Converts the frames that functions return. It is imported only if they do."""
+"""Converts the data frames that user functions return. Imported only if a function returns one."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from map_reduce.writers.arrow_table import table_of_columns
 from map_reduce.writers.columns import split_item
 
 _WITHOUT_VIEWS = {"string_view": pa.large_string(), "binary_view": pa.large_binary()}
-"""Polars exports views, which many functions of pyarrow refuse."""
+"""Replacements for the view types that Polars exports, which many pyarrow functions reject."""
 
 
 def as_frame_or_items(result: Any) -> Any:
-    """Return the result of a step on frames, in a form that loses nothing as it becomes items."""
+    """Normalize the result of a step on frames, so that converting it to items loses no data."""
     if isinstance(result, pa.Array | pa.ChunkedArray):
         return [row["value"] for row in DataFrameRows.of(pa.table({"value": result}))]
     if is_pandas(result):
@@ -26,12 +26,14 @@ def as_frame_or_items(result: Any) -> Any:
             return result.to_frame("value" if result.name is None else result.name)
         return result
     if hasattr(result, "__arrow_c_stream__") and not hasattr(result, "to_arrow"):
-        return pa.table(result)  # a stream or a query; those of Polars are complete
+        # Materialize a stream or a query. Polars objects, which have to_arrow, are already
+        # complete.
+        return pa.table(result)
     return result
 
 
 def keep_in_arrow(frame: Any) -> ArrowRows | None:
-    """Return the rows of a frame in Arrow's form; None if they have objects that it cannot hold."""
+    """Return a frame's rows as ``ArrowRows``, or None if Arrow cannot represent their values."""
     own = DataFrameRows.of(frame).list_columns()
     if not own:
         return None
@@ -46,6 +48,7 @@ def keep_in_arrow(frame: Any) -> ArrowRows | None:
             kind = _WITHOUT_VIEWS.get(str(field.type), field.type)
             fields.append(field.with_name(name).with_type(kind))
             arrays.append(cells if kind == field.type else cells.cast(kind))
-    except OutputError:  # as dicts, they are counted all the same, or the error shows the row
+    except OutputError:
+        # Fall back to dicts. They can still be counted, and a later error can show the bad row.
         return None
     return ArrowRows(pa.table(arrays, schema=pa.schema(fields)))

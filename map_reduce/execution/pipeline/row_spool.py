@@ -1,4 +1,4 @@
-"""Keeps the encoded rows of a file or a partition on disk, and reads any range of them back."""
+"""Buffers the encoded rows of a file or partition on disk, and reads back any range of them."""
 
 from __future__ import annotations
 
@@ -12,24 +12,29 @@ from map_reduce.writers.arrow_rows import ArrowRows
 
 
 class WaitingRows:
-    """Rows in a file that other instances can share. A value is one row, or an ``ArrowRows``.
+    """A sequence of rows that is buffered in a file, which other instances can share.
+
+    Each value is either a single row or an ``ArrowRows``.
 
     Attributes:
-        size_bytes: the size of their pickles.
+        size_bytes: the total size of the pickled rows.
     """
 
     def __init__(self, file: BinaryIO) -> None:
         self.size_bytes = 0
         self._file = file
         self._offsets: list[int] = []
-        self._first_rows = [0]  # of each piece, and then the number of all rows
-        self._loaded: tuple[int, Any] = (-1, None)  # many small files can come from one piece
+        # The index of each chunk's first row, followed by the total number of rows.
+        self._first_rows = [0]
+        # The last chunk that was read is cached, because it can supply many small files.
+        self._loaded: tuple[int, Any] = (-1, None)
 
     def __len__(self) -> int:
         return self._first_rows[-1]
 
     def add(self, values: list[Any]) -> None:
-        """Add values. The None that follow a frame (``files.pairs_of_frame``) are left out."""
+        """Append values, omitting the None placeholders after a frame
+        (``files.pairs_of_frame``)."""
         rows: list[Any] = []
         for value in values:
             if type(value) is ArrowRows:
@@ -48,7 +53,7 @@ class WaitingRows:
             self._first_rows.append(len(self) + len(piece))
 
     def read(self, start: int, stop: int) -> Iterator[list[Any]]:
-        """Yield the values for this range of rows, some at a time."""
+        """Yield the values for the rows from ``start`` to ``stop - 1``, in chunks."""
         while start < stop:
             number = bisect_right(self._first_rows, start) - 1
             if self._loaded[0] != number:

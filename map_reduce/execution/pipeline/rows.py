@@ -1,7 +1,7 @@
-"""The functions that make and take apart rows, for ``select``, ``assign``, ``drop``, ``rename``,
-``aggregate`` and a sort in several directions. Their fields say which columns they read and give.
+"""Row functions for ``select``, ``assign``, ``drop``, ``rename``, ``aggregate`` and mixed sorts.
 
-Pickled plans name these classes, so their names and the order of their fields are a format.
+Their fields declare which columns they read and produce. Pickled plans refer to these classes, so
+the class names and the order of their fields must not change.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from map_reduce.util.column_names import AnySpellingRow, find_name
 from map_reduce.util.descending import descending
 
 ValueSource = Callable[[Any], Any] | str | int | None
-"""Where a value comes from: a function of the row, a column, or (None) the row itself."""
+"""The source of a value: a function of the row, a column, or None for the row itself."""
 
 
 class NewColumns(PlanFunction, frozen=True, dict=True):
-    """Makes a row in which each of ``names`` has the value of its source."""
+    """Base class of functions that compute each column in ``names`` from the matching source."""
 
     names: tuple[str, ...]
     sources: tuple[ValueSource, ...]
 
 
 class SelectColumns(NewColumns, frozen=True, dict=True):
-    """The new row has only these columns."""
+    """Builds a row that has only the named columns."""
 
     def __call__(self, row: Any) -> Any:
         return self.direct(row)
@@ -43,12 +43,14 @@ class SelectColumns(NewColumns, frozen=True, dict=True):
 
 
 class AssignColumns(NewColumns, frozen=True, dict=True):
-    """The new row also has the other columns. Each source sees the columns before it."""
+    """Adds or replaces the named columns of a row. Each source sees the columns assigned before
+    it."""
 
     def __call__(self, row: Any) -> dict[str, Any]:
         if type(row) is not dict and not isinstance(row, Mapping):
             raise _no_row_error("assign", row)
-        new: dict[str, Any] = row  # type: ignore[assignment]  # there is at least one column
+        # There is at least one column, so the loop always replaces the row with a dict.
+        new: dict[str, Any] = row  # type: ignore[assignment]
         for name, get in self._getters:
             new = {**new, name: get(new)}
         return new
@@ -59,9 +61,10 @@ class AssignColumns(NewColumns, frozen=True, dict=True):
 
 
 class DeclareColumn(AssignColumns, frozen=True, dict=True):
-    """Comes before the calls of ``with_column``, and tells the planner what they read and add.
+    """Precedes the calls of ``with_column``, and declares to the planner what they read and add.
 
-    It only checks each row, so a wrong name costs no call, and is not hidden by a default.
+    At run time it only validates each row. A wrong column name therefore wastes no call, and is not
+    masked by a default.
     """
 
     def __call__(self, row: Any) -> Any:
@@ -72,9 +75,9 @@ class DeclareColumn(AssignColumns, frozen=True, dict=True):
 
 
 class KeyAndValues(PlanFunction, frozen=True, dict=True):
-    """Makes a pair of a row: the key of its group, and a tuple of the values that aggregates need.
+    """Turns a row into a pair of its group key and a tuple of the values to aggregate.
 
-    A ``key`` that is a tuple has the source of each of its parts.
+    If ``key`` is a tuple, it has one source for each component of the key.
     """
 
     key: ValueSource | tuple[ValueSource, ...]
@@ -93,7 +96,7 @@ class KeyAndValues(PlanFunction, frozen=True, dict=True):
 
 
 class GroupAsRow(PlanFunction, frozen=True):
-    """Makes a row of a group's key and aggregates. ``key`` names the key's column or columns."""
+    """Builds a row from a group's key and aggregates. ``key`` names the key column or columns."""
 
     key: str | tuple[str, ...]
 
@@ -105,7 +108,8 @@ class GroupAsRow(PlanFunction, frozen=True):
 
 
 class DirectedKey(PlanFunction, frozen=True, dict=True):
-    """Gives an item's key, with the opposite order in the parts for which ``turned`` is true."""
+    """Computes a sort key whose components sort in descending order if ``turned`` is true for
+    them."""
 
     key: ItemKey
     turned: tuple[bool, ...]
@@ -129,7 +133,7 @@ class DirectedKey(PlanFunction, frozen=True, dict=True):
 
 
 class WithoutColumns(PlanFunction, frozen=True):
-    """Makes a row without these columns, which the row must have."""
+    """Returns a copy of a row without the named columns, all of which must exist."""
 
     names: tuple[str, ...]
 
@@ -141,7 +145,7 @@ class WithoutColumns(PlanFunction, frozen=True):
 
 
 class RenameColumns(PlanFunction, frozen=True, dict=True):
-    """Makes a row in which each of ``names`` has its new name, and keeps its place."""
+    """Returns a copy of a row with ``names`` renamed to ``new_names``, keeping the column order."""
 
     names: tuple[str, ...]
     new_names: tuple[str, ...]
@@ -166,7 +170,7 @@ class RenameColumns(PlanFunction, frozen=True, dict=True):
 
 
 def _row_type(method: str, row: Any) -> type[dict[str, Any]]:
-    """Return the class of a row that is made of this one. Raises TypeError if it is no row."""
+    """Return the class for rows derived from ``row``. Raises TypeError if it is not a mapping."""
     if type(row) is not dict and not isinstance(row, Mapping):
         raise _no_row_error(method, row)
     return AnySpellingRow if type(row) is AnySpellingRow else dict
@@ -181,7 +185,7 @@ def _no_row_error(method: str, item: Any) -> TypeError:
 
 
 def _find_own(method: str, name: str, row: Mapping[Any, Any]) -> str:
-    """Return a row's spelling of a name. Raises KeyError if it has no such column."""
+    """Return a column name as the row spells it. Raises KeyError if there is no such column."""
     if (found := find_name(name, row)) is None:
         raise missing_column_error(name, [*map(str, row)], method)
     return found

@@ -1,8 +1,8 @@
-"""Chooses the items of a sample.
+"""Selects the items for ``sample``.
 
-The choice depends on the seed and on the place of each item
-(``client/pipeline/planning/seed_paths.py``), and not on a generator of random numbers. So it is the
-same however the items are divided into tasks.
+The selection is a hash of the seed and each item's seed path
+(``client/pipeline/planning/seed_paths.py``), and uses no random number generator. It is therefore
+independent of how the items are divided into tasks.
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ _DIGEST_BYTES = 8
 
 
 def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Callable[[Any], bool]:
-    """Return the function that says whether the next item is in the sample."""
+    """Return a predicate that decides whether an item belongs to the sample."""
     threshold = sample.fraction * (1 << 8 * _DIGEST_BYTES)
     last_record = None
     ordinal = 0
 
     def find_place() -> str:
-        """Items have no places in the plans that earlier releases have stored."""
+        """Compute the current item's seed path. Plans stored by earlier releases do not attach
+        one."""
         nonlocal last_record, ordinal
         path, _, number = record = locate()
         last_record, ordinal = record, ordinal + 1 if record == last_record else 0

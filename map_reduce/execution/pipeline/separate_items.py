@@ -1,7 +1,7 @@
-"""Lets an item fail alone after a join or a ``rebalance()`` that does not end its stage.
+"""Skips bad items individually after a join or a ``rebalance()`` in the middle of a stage.
 
-The steps before such a *border* are generators, which an error of a later step leaves intact. So
-only the later steps begin again, with the next item. The plan and its cache keys stay the same.
+The steps before such a *boundary* are generators, which survive an error in a later step. Only the
+later steps have to be restarted, with the next item. The plan and its cache keys are unaffected.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from map_reduce.execution.step_failures import StepFailure
 
 
 def separate(rest: ItemChain, skipper: ItemSkipper, expands: bool) -> ItemChain:
-    """Return a chain that goes on after an item for which ``rest`` fails, if the skipper agrees.
+    """Return a chain that continues after ``rest`` fails for an item, if the skipper allows it.
 
     Args:
-        expands: whether an item can fail after it has given results, so that these have to wait.
+        expands: whether an item can fail after producing results, which must then be buffered.
     """
     border = _Border(rest, skipper)
 
@@ -39,7 +39,8 @@ class _Border:
         self._rest = rest
         self._skipper = skipper
         self._steps = {count.label.number for count in rest.counts}
-        self._counters: dict[str, int] = {}  # as they were before the current item
+        # A snapshot of the user's counters from before the current item.
+        self._counters: dict[str, int] = {}
 
     def stream_results(self, items: Iterable[Any]) -> Iterator[Any]:
         remaining = self._note_counters(items)
@@ -48,7 +49,8 @@ class _Border:
                 yield from self._rest.many(remaining)
                 return
             except StepFailure as failed:
-                if failed.label.number not in self._steps:  # it is that of an earlier step
+                # A failure in a step before the boundary is not handled here.
+                if failed.label.number not in self._steps:
                     raise
                 self._skip_or_raise(failed, count_other_items(failed, self._rest.counts))
 
@@ -70,7 +72,10 @@ class _Border:
                 yield from results
 
     def _hold_more(self, held: list[Any], stream: Iterator[Any]) -> Iterable[Any]:
-        """Return all results of an item. If too many would wait, a later error is its record's."""
+        """Buffer the remaining results of an item, and return all of its results.
+
+        Results beyond the buffer limit are streamed, so an error among them fails the whole record.
+        """
         length = ITEMS_AT_FIRST
         limit = HoldingLimit(self._skipper.limit)
         while not limit.is_reached(len(held), held[-1]):
@@ -89,10 +94,13 @@ class _Border:
             yield item
 
     def _skip_or_raise(self, failed: BaseException, items_lost: int) -> None:
-        """Skip the current item and take back its counts, if that is possible."""
+        """Skip the current item and roll back its counter updates, or raise if it cannot be
+        skipped."""
         skipper = self._skipper
         if not skipper.skip(failed, items_lost):
             raise failed
-        clear_frames(failed.__traceback__)  # the later steps end, and add up their items
+        # Clearing the frames closes the later steps' generators, which then update their item
+        # counts.
+        clear_frames(failed.__traceback__)
         skipper.counters.clear()
         skipper.counters.update(self._counters)

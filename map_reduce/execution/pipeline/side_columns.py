@@ -1,8 +1,9 @@
-"""Finds the columns of a side that can be missing in a join with ``merge=True``.
+"""Determines the columns of a join's optional side, for ``merge=True``.
 
-They are all names that any row of the side has, in the order of their first appearance. If the side
-is broadcast, each worker sees all of its rows. If it is shuffled, the tasks that store it add their
-names to their samples of keys. The join passes the columns on as a third element of each pair.
+They are the union of the column names of that side's rows, in order of first appearance. If the
+side is broadcast, each worker sees all of its rows. If it is shuffled, the tasks that store it add
+the column names to their key samples. The join passes the columns on as a third element of each
+pair.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from map_reduce.util.user_warnings import warn
 from map_reduce.writers.columns import columns_of_names
 
 BlankRow = dict[Any, None]
-"""None for each column of a side."""
+"""A row that has None for each column of a join side."""
 
 
 class _NotedNames(NamedTuple):
-    """An entry of a sample. It stands for no pairs, so it is never a hot key."""
+    """A key sample entry that carries column names. Its weight is 0, so it is never a hot key."""
 
     names: tuple[Any, ...]
 
@@ -47,7 +48,7 @@ def _add_names(blank: BlankRow, items: list[Any]) -> None:
 
 
 class RowSamplingWriter(SamplingWriter):
-    """Adds the names of its rows to the sample."""
+    """A sampling writer that also adds its rows' column names to the sample."""
 
     def __init__(self, path: Path, *, digests: bool = True, packs: bool = False) -> None:
         super().__init__(path, digests=digests, packs=packs)
@@ -58,7 +59,8 @@ class RowSamplingWriter(SamplingWriter):
         super().flush()
 
     def sample(self) -> OutputPart:
-        """Its ``columns`` tell the master which samples it must not leave out."""
+        """Return the sample. From its ``columns``, the master sees which samples it must not
+        drop."""
         part = super().sample()
         names = sorted(map(ascii, self._blank))
         if len(names) > PART_COLUMNS_MAX:
@@ -68,13 +70,13 @@ class RowSamplingWriter(SamplingWriter):
 
 
 def read_noted_columns(sample: Path) -> BlankRow:
-    """Return the columns that the tasks have added to their samples."""
+    """Return the column names that the tasks have recorded in their samples."""
     noted = (key.names for key, _ in read_sample(sample) if type(key) is _NotedNames)
     return dict.fromkeys(chain.from_iterable(noted))
 
 
 def read_table_and_columns(path: Path, is_packed: bool) -> tuple[JoinTable, BlankRow]:
-    """Return the table of a side, and its columns. Rows without a key count only for these."""
+    """Return a side's join table and columns. Rows without a key contribute only their columns."""
     blank: BlankRow = {}
     table = read_table(path, is_packed, lambda items: _add_names(blank, items))
     table.first.pop(None, None)
@@ -85,7 +87,7 @@ def read_table_and_columns(path: Path, is_packed: bool) -> tuple[JoinTable, Blan
 def choose_blanks(
     seen: Iterable[BlankRow], known: KnownColumns, label: StepLabel
 ) -> tuple[BlankRow, ...]:
-    """Return the blank row of each side; an empty one if the side cannot be missing."""
+    """Return each side's blank row, which is empty if that side can never be missing."""
     blanks = []
     for side, blank, names in zip(("left", "right"), seen, known, strict=True):
         blanks.append({} if names is None else blank or dict.fromkeys(names))
@@ -98,12 +100,12 @@ def choose_blanks(
 
 
 def with_blanks(join: Callable[..., Any], blanks: tuple[BlankRow, ...]) -> Callable[..., Any]:
-    """Return a probe whose pairs have the blank rows as a third element."""
+    """Wrap a probe so that each pair has the blank rows as a third element."""
     return lambda item: [(left, right, blanks) for left, right in join(item)]
 
 
 def group_with_blanks(
     join: Callable[..., Any], blanks: tuple[BlankRow, ...], key: Any, values: list[Any]
 ) -> Iterator[Any]:
-    """Do the same for the pairs of a group, which need not fit in memory."""
+    """Join a group lazily, and add the blank rows to each pair as a third element."""
     return ((left, right, blanks) for left, right in join(key, values))

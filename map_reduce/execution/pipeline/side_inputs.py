@@ -1,4 +1,4 @@
-"""Reads what earlier stages have left for all tasks: a side of a join, or samples of keys."""
+"""Reads the outputs of earlier stages that all tasks share: broadcast sides and key samples."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from map_reduce.util.gc_pause import gc_paused
 
 
 class JoinTable(NamedTuple):
-    """The items of one side of a join, by their keys.
+    """The items of one side of a join, indexed by key.
 
-    Most keys have one item, and a list for each would cost memory and time.
+    Most keys have only one item, so a list for every key would waste memory and time.
 
     Attributes:
         first: the first item of each key.
-        later: the other items of the keys that have several.
+        later: the remaining items of each key that has several.
     """
 
     first: dict[Any, Any]
@@ -28,7 +28,7 @@ class JoinTable(NamedTuple):
 
 
 def read_table(path: Path, is_packed: bool, look: Callable[[list[Any]], object] = len) -> JoinTable:
-    """Return the table of stored (key, item) pairs. ``look`` gets all items, list by list."""
+    """Build a join table from stored (key, item) pairs. ``look`` is called with each item chunk."""
     first, later = table = JoinTable({}, {})
     with gc_paused():
         for keys, items in _read_lists(path):
@@ -45,7 +45,7 @@ def read_table(path: Path, is_packed: bool, look: Callable[[list[Any]], object] 
 
 
 def read_sample(path: Path) -> Iterator[tuple[Any, int]]:
-    """Yield each sampled key with the number of pairs for which it stands."""
+    """Yield each sampled key with its weight, which is the number of pairs that it represents."""
     for keys, weights in _read_lists(path):
         yield from zip(keys, weights, strict=True)
 
@@ -53,8 +53,12 @@ def read_sample(path: Path) -> Iterator[tuple[Any, int]]:
 def adopt_earlier_tokens(
     earlier: ObjectTokens, current: ObjectTokens
 ) -> tuple[list[Any], list[Any]]:
-    """Prepare for the output of a stage from the cache, and return no keys and no items."""
-    from map_reduce.pickling.aliases import adopt_tokens  # late: only for jobs with a cache
+    """Adopt the object tokens of a cached stage output, so that the output can be unpickled.
+
+    Returns an empty ``(keys, items)`` chunk.
+    """
+    # Imported lazily, because only jobs with a cache need it.
+    from map_reduce.pickling.aliases import adopt_tokens
 
     adopt_tokens(earlier, current)
     return [], []

@@ -1,8 +1,8 @@
-"""Sorts the items of a pipeline, stably, by any keys that have an order.
+"""Sorts a pipeline's items stably, by any comparable keys.
 
-The shuffle groups equal keys, and keeps their items in order. That is a stable sort if keys have
-hashes, and if keys that tie are equal, as numbers, texts and times do. Any other key is wrapped
-with the position of its item, so that no two of them tie.
+The shuffle groups equal keys, and preserves the order of their items. This is a stable sort if the
+keys are hashable and keys that tie are also equal, as with numbers, strings and times. Any other
+key is wrapped together with its item's position, so that no two keys tie.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from map_reduce.util.ordering import IncomparableError, less
 
 
 class PositionedKey:
-    """A key of which only the order is known. Of two that tie, the lower position comes first.
+    """Wraps a sort key that only supports ordering, and breaks ties by the item's position.
 
-    In a shuffle each item has its own position, so that alone identifies the key.
+    Positions are unique within a shuffle, so equality and the hash use only the position.
     """
 
     __slots__ = ("key", "position")
@@ -63,10 +63,11 @@ class PositionedKey:
 
 
 class RangeBound:
-    """A copy of a wrapped key, at which a partition begins.
+    """A copy of a wrapped sort key that marks the start of a partition.
 
-    It is also compared with its original, and a key such as ``(1, object)`` has no order with that.
-    So all keys that have no order with it come after it. If there are two, their partition fails.
+    The copy is also compared with its original, which fails for a key such as ``(1, object)``. So
+    keys that cannot be compared with the bound are placed after it. If there are two such keys,
+    sorting their partition fails.
     """
 
     __slots__ = ("key",)
@@ -85,7 +86,7 @@ class RangeBound:
 
 
 def sortable(key: Any) -> Any:
-    """Return a key that has a hash, and the same order."""
+    """Return a hashable key that sorts in the same order as ``key``."""
     if type(key) in PLAIN:
         return key
     key = _without_lists(key)
@@ -117,7 +118,8 @@ def _is_ordered_scalar(kind: Any) -> bool:
 
 
 def number_ties(position: Callable[[], int], reverse: bool) -> Callable[[Any], Any]:
-    """Return a function that gives the wrapped keys of (key, item) pairs their positions."""
+    """Return a function that sets the position of a (key, item) pair's key, if the key is
+    wrapped."""
 
     def numbered(pair: Any) -> Any:
         if type(pair[0]) is not PositionedKey:
@@ -128,12 +130,12 @@ def number_ties(position: Callable[[], int], reverse: bool) -> Callable[[Any], A
 
 
 def in_order_of_input(key: Any, items: list[Any]) -> Iterable[Any]:
-    """The reduce function of a sort."""
+    """Return a key's items in input order. This is the reduce function of an ascending sort."""
     return items
 
 
 def in_reverse_order(key: Any, items: list[Any]) -> Iterable[Any]:
-    """The reduce function of a sort whose whole output is reversed afterwards."""
+    """Return a key's items in reverse, for a sort whose whole output is reversed afterwards."""
     backwards: Iterable[Any] = reversed(items)
     return backwards
 
@@ -144,10 +146,10 @@ def sampled_keys(sample: Path) -> list[Any]:
 
 
 def find_bounds(sample: Path, partitions: int) -> list[Any]:
-    """Return the keys that cut the sampled pairs into ranges of about equal size.
+    """Return the keys that split the sampled pairs into ranges of roughly equal size.
 
     Raises:
-        UnsortableKeys: two keys have no order.
+        UnsortableKeys: two keys cannot be compared.
     """
     weights = Groups()
     for number, (key, weight) in enumerate(read_sample(sample)):

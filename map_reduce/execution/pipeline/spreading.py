@@ -1,4 +1,4 @@
-"""Calls a function with the elements of an item as its arguments."""
+"""Calls a function with an item's elements as separate arguments, like ``itertools.starmap``."""
 
 from __future__ import annotations
 
@@ -11,19 +11,26 @@ from map_reduce.pickling.buffers import copy_on_write
 
 
 def spread(function: Callable[..., Any], arrays: Mapping[int, Any]) -> Callable[[Any], Any]:
-    """Return a function of tuples. ``server.map`` and ``with_column`` share its cache key."""
+    """Adapt a function to take its arguments as one tuple.
+
+    ``server.map`` and ``with_column`` both use this wrapper, so their calls have the same cache
+    keys.
+    """
     return partial(await_with if is_async(function) else call_with, function, arrays)
 
 
 def over_lists(function: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Return a function of a batch of tuples, which passes one list for each column."""
+    """Adapt a function that takes one list per column to take a batch of tuples."""
     return partial(await_with_lists if is_async(function) else call_with_lists, function)
 
 
 def call_with(
     function: Callable[..., Any], arrays: Mapping[int, Any], arguments: tuple[Any, ...]
 ) -> Any:
-    """``arrays``: arguments that all calls have, by their places. Each call gets a copy."""
+    """Call the function with the unpacked ``arguments``.
+
+    ``arrays`` maps argument positions to arrays that all calls share. Each call receives a copy.
+    """
     if arrays:
         arguments = tuple(
             _copy(arrays[place]) if place in arrays else value

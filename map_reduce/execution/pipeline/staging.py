@@ -1,14 +1,15 @@
-"""Puts the files of a task into the destination of ``save``, where the script only publishes them.
+"""Moves a task's files into the destination of ``save``, so the script only has to publish them.
 
-Before the run, the script makes a hidden *staging folder* with a random name in the destination,
-and puts a token into it (``client/results/staged_files.py``). A task writes its output as always.
-If it then finds the token, it moves its files there, and its part only lists them::
+Before the run, the script creates a hidden *staging folder* with a random name in the destination,
+and writes a token file into it (``client/results/staged_files.py``). A task writes its output as
+usual. If it can then see the token, it moves its files to the staging folder, and its output part
+contains only a list of them::
 
     out/.staging-…/token
     out/.staging-…/<random name>      one for each file of each attempt
 
-Only the parts of committed attempts reach the script, so all other files go with the folder. If
-anything fails here, the output is still whole, and is stored like any other.
+The script receives only the parts of committed attempts, so all other files are deleted with the
+folder. If staging fails, the task's output is still intact, and is stored in the usual way.
 """
 
 from __future__ import annotations
@@ -48,21 +49,21 @@ TOKEN = "token"
 PIECE_BYTES = 1 << 20
 
 UPLOAD_BYTES_MIN = 1 << 20
-"""A smaller output is not worth the second in which a worker loads the library of a store."""
+"""Minimum output size to upload directly. Importing a storage library takes about a second."""
 
 OtherHeader = tuple[str, ...] | Literal[False] | None
-"""The names that a CSV file has instead of those of its columns, or False if it has no header."""
+"""A CSV file's custom header names, False for no header, or None for the default header."""
 
 _unreachable: set[str] = set()
-"""The staging folders in stores whose token this process has not found. Asking can take long."""
+"""Remote staging folders whose token this process could not find. Checking again can be slow."""
 
 
 class Staging(msgspec.Struct, frozen=True):
-    """What tasks need to know of a destination.
+    """The information that tasks need about the destination of ``save``.
 
     Attributes:
-        folder: the absolute path or the address of the staging folder.
-        host: the name of the script's machine.
+        folder: the absolute path or URL of the staging folder.
+        host: the host name of the script's machine.
     """
 
     folder: str
@@ -75,11 +76,11 @@ class Staging(msgspec.Struct, frozen=True):
 
 
 class StagedFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file in a staging folder. Its part describes it, but has no contents.
+    """A file in a staging folder. ``part`` has its metadata, but not its contents.
 
     Attributes:
-        partition: its final folder, such as ``year=2026/``, or "".
-        outline: a small file of the same format and columns, which the script reads instead.
+        partition: the file's final folder, such as ``year=2026/``, or "".
+        outline: a small file with the same format and columns, which the script inspects instead.
     """
 
     folder: str
@@ -92,14 +93,14 @@ class StagedFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 def to_other_header(header: Header) -> OtherHeader:
-    """Return the argument of ``save`` in a form that can be compared."""
+    """Normalize the ``header`` argument of ``save``, so that headers can be compared."""
     if header is None or header is True:
         return None
     return False if header is False else tuple(header)
 
 
 class StagingProgram(PipelineProgram):
-    """The functions of a pipeline whose last stage stages its files."""
+    """A pipeline program whose last stage moves its files to a staging folder."""
 
     def __init__(self, pipeline: plan.PipelinePlan, staging: Staging) -> None:
         super().__init__(pipeline)
@@ -114,7 +115,7 @@ class StagingProgram(PipelineProgram):
 
 
 class StagingWriter:
-    """Acts as the writer that ``open_writer`` returns, and stages its files at the end."""
+    """Proxy for the writer that ``open_writer`` returns. It stages the files in :meth:`finish`."""
 
     def __init__(
         self,
@@ -132,7 +133,7 @@ class StagingWriter:
         return getattr(self._writer, name)
 
     def finish(self) -> OutputPart:
-        """Return the part, which lists the staged files if there are any."""
+        """Finish the output and try to stage it. On success, the returned part lists the files."""
         part = self._writer.finish()
         folder = self._staging.folder
         is_small = part.ref is None or (is_address(folder) and part.size_bytes < UPLOAD_BYTES_MIN)
@@ -140,8 +141,9 @@ class StagingWriter:
             return part
         try:
             files = msgspec.msgpack.encode(self._stage(part))
-        except Exception as error:  # noqa: BLE001  each store has its own errors
-            reason = type(error).__name__  # its text can contain credentials
+        except Exception as error:  # noqa: BLE001  Each storage library has its own exceptions.
+            # Log only the type, because the message can contain credentials.
+            reason = type(error).__name__
             log.debug("%s cannot be used here: %s", folder, reason)
             return part
         delete_file(self._output)
@@ -170,7 +172,7 @@ class StagingWriter:
         return files
 
     def _cut(self, whole: OutputPart, path: Path) -> Iterator[tuple[str, OutputPart]]:
-        """Put each file of the output at this path in turn, and yield its partition and part."""
+        """Extract each file of the output to ``path`` in turn, and yield its partition and part."""
         if not partitions.has_several_files(whole):
             link_or_copy(self._output, path)
             yield "", replace(whole, ref=None)
@@ -182,7 +184,7 @@ class StagingWriter:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Give a file a second name, or else copy it. Raises OSError."""
+    """Create a hard link to a file, or copy the file if linking fails. Raises OSError."""
     try:
         os.link(source, target)
     except OSError:
@@ -192,10 +194,14 @@ def link_or_copy(source: Path, target: Path) -> None:
 def _apply_header(
     path: Path, part: OutputPart, header: OtherHeader
 ) -> tuple[OutputPart, OtherHeader]:
-    """Give a CSV file the user's header if that fits. Returns its part, and the header it has."""
+    """Rewrite a CSV file with the user's header, unless the number of columns differs.
+
+    Returns the file's part, and the header that was applied, if any.
+    """
     if header is None or look_up_format(part.form).kind != "csv":
         return part, None
-    from map_reduce.execution.reduce import csv_files  # late: it imports csv
+    # Imported lazily, to avoid importing csv for other formats.
+    from map_reduce.execution.reduce import csv_files
     from map_reduce.writers.csv_results import FileColumns
 
     columns = part.columns or columns_of_names(csv_files.read_csv_header(path, part.packing))
@@ -210,13 +216,15 @@ def _apply_header(
 
 
 def _make_outline(path: Path, part: OutputPart) -> bytes:
-    """Return the footer of Parquet, the first row of CSV, or the first byte of other text."""
-    from map_reduce.execution.reduce import csv_files  # late: it imports csv
+    """Return a Parquet file's footer, a CSV file's first row, or another text file's first byte."""
+    # Imported lazily, because it imports csv.
+    from map_reduce.execution.reduce import csv_files
 
     kind = look_up_format(part.form).kind
     with open(path, "rb") as file:
         if kind == "parquet":
-            end = file.seek(-8, os.SEEK_END)  # the footer's length and a mark end the file
+            # A Parquet file ends with the footer's length and a magic number, of 4 bytes each.
+            end = file.seek(-8, os.SEEK_END)
             file.seek(end - int.from_bytes(file.read(4), "little"))
             return b"PAR1" + file.read()
         text = csv_files.unpack(file, part.packing)
@@ -228,8 +236,11 @@ def _make_outline(path: Path, part: OutputPart) -> bytes:
 
 
 class _FolderPlace:
-    """A staging folder on a disk. Its files get the owner, the mode and the access list of the
-    token, so they are like those that the script writes. It raises OSError."""
+    """A staging folder on a file system. Its methods raise OSError.
+
+    Staged files get the token's owner, mode and access control list, so that they match the files
+    that the script writes.
+    """
 
     def __init__(self, staging: Staging) -> None:
         self._folder = Path(long_folder(staging.folder))
@@ -246,7 +257,8 @@ class _FolderPlace:
             if target.stat().st_mode != token.st_mode:
                 target.chmod(token.st_mode)
         except OSError:
-            delete_file(target)  # the disk can be full
+            # Remove the partial file, because the disk may be full.
+            delete_file(target)
             raise
 
     def _has_right_owner(self, path: Path) -> bool:
@@ -254,7 +266,11 @@ class _FolderPlace:
         return (status.st_uid, status.st_gid) == (self._token.st_uid, self._token.st_gid)
 
     def _link(self, path: Path, target: Path) -> bool:
-        """A link keeps the access list of the worker's folder, whereas a copy inherits one."""
+        """Try to hard-link a file into the staging folder, and return whether that succeeded.
+
+        A link keeps the owner and the access control list from the worker's folder, so they must
+        already match the token's. A copy would inherit the list from the staging folder.
+        """
         if self._is_remote or not self._has_right_owner(path):
             return False
         if self._access_list is None or read_access_list(path) != self._access_list:
@@ -272,16 +288,18 @@ class _FolderPlace:
             while data := source.read(PIECE_BYTES):
                 running_task().keep_alive()
                 copy.write(data)
-            if self._is_remote:  # the file must outlive this machine
+            # Sync the file, so that it survives a crash of this machine.
+            if self._is_remote:
                 copy.flush()
                 os.fsync(copy.fileno())
 
 
 class _StorePlace:
-    """A staging folder in a store. It raises what the library of the store raises."""
+    """A staging folder in remote storage. Its methods raise the storage library's exceptions."""
 
     def __init__(self, staging: Staging) -> None:
-        from map_reduce.readers.storage import remote  # late: few runs save in a store
+        # Imported lazily, because few runs save to remote storage.
+        from map_reduce.readers.storage import remote
 
         try:
             running_task().keep_alive()
@@ -299,7 +317,8 @@ class _StorePlace:
             lambda: uploads.upload(files, path, key, running_task().keep_alive).commit()
         )
         try:
-            owner = self._ask_owner(TOKEN)  # the save can have ended meanwhile
+            # Check the token again, because the save may have finished during the upload.
+            owner = self._ask_owner(TOKEN)
             if owner is not None and self._ask_owner(name) != owner:
                 raise PermissionError(f"{name} belongs to another user")
         except OSError:
@@ -307,5 +326,5 @@ class _StorePlace:
             raise
 
     def _ask_owner(self, name: str) -> Any:
-        """Return the owner of a file, if the store has owners."""
+        """Return a file's owner, or None if the storage system has no owners."""
         return self._store.ask("info", f"{self._store.path}/{name}").wait().get("owner")

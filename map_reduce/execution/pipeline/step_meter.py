@@ -1,13 +1,15 @@
-"""Measures the items and the time of the steps of a pipeline, as the user has numbered them.
+"""Measures the item counts and the time of each pipeline step, numbered as the user sees them.
 
-A step has one or more *parts* in the plan, which can be in several stages. Items go into a step at
-those of its parts that follow another step, and out of it at those that its own do not follow::
+A step consists of one or more *parts* of the plan, which can be in different stages. Items enter a
+step at each part that follows a different step. They leave it at each part that is not followed by
+another part of the same step::
 
     read ─▶ filter ─▶ keys ─▶ stored ─▶ ties ─▶ shuffle ─▶ map
             step 1    └──────────── step 2 ───────────┘    step 3
 
-The operations count their results (``fusion.py``). Time is sampled (``profiler.py``): it counts for
-the innermost operation that has a frame, or else for the input or the output of the stage.
+The operations count their own results (``fusion.py``). Time is sampled (``profiler.py``). Each
+sample is attributed to the innermost operation on the stack, or else to the stage's input or
+output.
 """
 
 from __future__ import annotations
@@ -38,11 +40,11 @@ _Part = plan.ItemOperation | plan.StageOutput
 
 
 class StepMap:
-    """Says to which step each part of a plan belongs. A step is its metrics while they are empty.
+    """Maps each part of a plan to its step. A step is represented by an empty ``StepFigures``.
 
     Attributes:
-        steps: the step of each part, by the number of its label.
-        entries, exits: for each part, the steps into which and out of which its results go.
+        steps: the step of each part, by label number.
+        entries, exits: for each part, the steps that its results enter and leave.
     """
 
     def __init__(self, pipeline: plan.PipelinePlan) -> None:
@@ -50,7 +52,9 @@ class StepMap:
         self.steps = {plan.UNLABELLED.number: BETWEEN_STAGES}
         self.entries: defaultdict[int, set[StepFigures]] = defaultdict(set)
         self.exits: defaultdict[int, set[StepFigures]] = defaultdict(set)
-        self._continued: set[int] = set()  # the parts that a part of the same step follows
+        # The parts that are followed by another part of the same step.
+        self._continued: set[int] = set()
+        # The parts that follow another part of the same step.
         self._continuing: set[int] = set()
         self._name_steps(part for s in stages for part in _with(s.operations, s.output))
         ends: list[set[int]] = [set()]  # the last parts of each stage
@@ -80,7 +84,8 @@ class StepMap:
             self.steps[label.number] = step
 
     def _follow(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
-        """Note which parts continue the ``last`` ones, and return the last ones after them."""
+        """Record which parts continue a step of the ``last`` parts, and return the new last
+        parts."""
         for number in (part.label.number for part in parts):
             if (step := self.steps[number]).kind != "other":
                 if same := {earlier for earlier in last if self.steps[earlier] == step}:
@@ -101,12 +106,13 @@ class StepMap:
                 self.exits[part.label.number].add(step)
 
     def begun_by(self, part: _Part) -> set[StepFigures]:
-        """Return the step of a part, if items enter it there."""
+        """Return a set with the part's step if items enter the step at this part, or an empty
+        set."""
         step = self.steps[part.label.number]
         return set() if step.kind == "other" or part.label.number in self._continuing else {step}
 
     def reader_of(self, stage: plan.PlannedStage, feed: plan.Feed) -> StepFigures:
-        """Return the step for which the time of reading a feed counts."""
+        """Return the step to which the time for reading a feed is attributed."""
         if not feed.input.stage:
             return StepFigures("read", feed.input.source, "read")
         first = _with(feed.operations, stage.output)[0].label.number
@@ -123,13 +129,16 @@ def _shown(name: str) -> str:
 
 
 class StepMeter:
-    """The metrics of one attempt. The watcher thread calls :meth:`sample` and :meth:`has_moved`.
+    """Collects an attempt's step metrics.
+
+    The watcher thread calls :meth:`sample` and :meth:`has_moved`.
 
     Args:
-        feed: the one that the attempt maps; None if it reduces.
+        feed: the feed that the attempt maps, or None for a reduce attempt.
 
     Attributes:
-        has_shortcut: whether records can become pairs without the operations, one for one.
+        has_shortcut: whether a fast path can turn each record into one pair, bypassing the
+            operations.
     """
 
     def __init__(self, steps: StepMap, stage: plan.PlannedStage, feed: plan.Feed | None) -> None:
@@ -141,42 +150,49 @@ class StepMeter:
         self._reader = self._rest if feed is None or stage.call else steps.reader_of(stage, feed)
         self._seconds: defaultdict[StepFigures, float] = defaultdict(float)
         self._running: set[StepCount] = set()
-        self._kept: Counter[int] = Counter()  # the results of each part
+        self._kept: Counter[int] = Counter()  # label number -> committed number of results
 
     def watch(self, counts: Iterable[StepCount]) -> None:
-        """Include these counts."""
+        """Include these item counts in the attempt's metrics."""
         self._running.update(counts)
 
     def keep_counts(self) -> None:
-        """Note that the records so far are finished."""
+        """Commit the item counts, because the records processed so far are finished."""
         for count in self._running:
             self._kept[count.label.number] += count.items_out
         self.forget_counts()
 
     def forget_counts(self) -> None:
-        """Note that the records since :meth:`keep_counts` are processed again."""
+        """Discard the counts since :meth:`keep_counts`, because those records are processed
+        again."""
         for count in self._running:
             count.items_out = 0
-        if self._feed is not None:  # each pass of a map task has a new chain
+        # Each pass of a map task builds a new chain, with new counts.
+        if self._feed is not None:
             self._running.clear()
 
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
-        """Add time to the step that runs in these frames, the innermost first."""
+        """Attribute ``elapsed_s`` to the step that is running in ``frames``, listed innermost
+        first."""
         label = find_running_label(frames)
         step = None if label is None else self._map.steps.get(label)
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
     def has_moved(self, timeout_s: float) -> bool:
-        """Whether a call has begun since the last check, and no generator is over its time."""
-        counts = tuple(self._running)  # the main thread changes the set
+        """Whether a call has started since the last check, and no generator has exceeded the
+        timeout."""
+        # Copy the set, because the main thread modifies it.
+        counts = tuple(self._running)
         moved = [count for count in counts if count.has_moved]
         for count in moved:
             count.has_moved = False
         return bool(moved) and all(count.generator_s <= timeout_s for count in counts)
 
     def finish(self, counts: Counts) -> tuple[StepFigures, ...]:
-        """Return the metrics of the attempt or piece that has ended with these counts, and begin
-        those of the next piece."""
+        """Return the metrics of the finished attempt or partial output, and reset the meter.
+
+        ``counts`` has the record counts for the same period.
+        """
         self.keep_counts()
         items_in = Counter[StepFigures]()
         items_out = Counter[StepFigures]()
@@ -186,7 +202,8 @@ class StepMeter:
         if feed is None:
             kept.setdefault(output.label.number, counts.records_out)
         else:
-            kept.pop(output.label.number, None)  # it has only encoded items
+            # In a map task, the output's count is only the number of encoded items.
+            kept.pop(output.label.number, None)
             records = kept.pop(ROWS_READ.number, counts.records_in - counts.records_reused)
             for operation in feed.operations if self.has_shortcut else ():
                 kept[operation.label.number] = max(kept[operation.label.number], records)

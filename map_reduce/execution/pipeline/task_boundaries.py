@@ -1,4 +1,4 @@
-"""Decides whether dividing the map tasks of a stage can change the results of a pipeline."""
+"""Determines whether splitting a stage's map tasks can change a pipeline's results."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from map_reduce.execution.pipeline import plan
 
 
 def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
-    """Whether a combiner of the user or a step on batches shows where the tasks of the first stage
-    end. Later stages count too: the parts of one are the tasks of the next."""
+    """Whether the results can depend on the task boundaries of the first stage.
+
+    A user's combiner or a step on batches can observe these boundaries. Later stages matter too,
+    because the output parts of one stage become the tasks of the next.
+    """
     first, *later = stages
     return (
         has_user_combiner(stages)
@@ -21,13 +24,14 @@ def shows_borders(stages: Sequence[plan.PlannedStage]) -> bool:
 
 
 def has_user_combiner(stages: Sequence[plan.PlannedStage]) -> bool:
-    """Whether one of these stages combines values with a function of the user."""
+    """Whether any of these stages combines values with a user-defined function."""
     groups = (stage.output for stage in stages if isinstance(stage.output, plan.ReduceGroups))
     return any(reducers_show_borders(output.reduce, output.combine) for output in groups)
 
 
 def _keeps_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
-    """Whether a feed makes the same batches if it is divided at multiples of this many records."""
+    """Whether a feed's batches stay the same if it is split at multiples of
+    ``records_at_a_time``."""
     if not _has_batches(feed.operations):
         return True
     step, *rest = dropwhile(lambda operation: isinstance(operation, plan.MapItems), feed.operations)
@@ -35,7 +39,7 @@ def _keeps_batches(feed: plan.Feed, records_at_a_time: int) -> bool:
         return False
     if isinstance(step, plan.MapFrames) and step.reads_batches:
         return step.counts_frames
-    # Batches for calls are stored, and the parts in which they are stored can be cut anew.
+    # Batches for calls are stored, and their stored parts can be regrouped later.
     return step.function is not plan.keep_batch and records_at_a_time % step.size == 0
 
 
