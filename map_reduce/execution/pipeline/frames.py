@@ -107,7 +107,8 @@ def in_frames(
         reads_batches: whether each incoming item is a record batch or frame that holds many rows.
     """
     held: list[Any] = []
-    missing, rows_read = size, StepCount(ROWS_READ)
+    missing = size
+    rows_read = StepCount(ROWS_READ)
 
     def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
         nonlocal held, missing

@@ -444,13 +444,18 @@ def iterate_results(results: Any) -> Iterator[Any]:
     is_table = hasattr(type(results), "columns") or hasattr(results, "columns")
     # These are iterable, but iterating over them would silently give the wrong items.
     if isinstance(results, str | bytes | bytearray | Mapping) or is_table:
-        parts = "columns" if is_table else "keys" if isinstance(results, Mapping) else "characters"
-        advice = "a list of items; for a single one, [item]"
         if is_table:
-            advice = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
+            parts = "columns"
+        elif isinstance(results, Mapping):
+            parts = "keys"
+        else:
+            parts = "characters"
+        hint = "a list of items; for a single one, [item]"
+        if is_table:
+            hint = "a list of items, or a pandas, Polars or Arrow frame that is not lazy"
         error = TypeError(
             f"the function returned {shown(results)}, {with_article(type(results).__name__)}, and "
-            f"its {parts} would become the items. Return {advice}"
+            f"its {parts} would become the items. Return {hint}"
         )
         # A string or dict instead of a list can be a service's error response, so a retry may help.
         raise error if is_table else allow_retry(error)

@@ -39,8 +39,9 @@ def fuse_getters(
         result: the expression to return. It can use ``value_0``, ``value_1``, … and the constants.
     """
     variables: dict[str, Any] = {"__name__": __name__, "MISSING": MISSING, **constants}
-    for at, (source, getter) in enumerate(zip(sources, getters, strict=True)):
-        variables[f"source_{at}"], variables[f"get_{at}"] = source, getter
+    for index, (source, getter) in enumerate(zip(sources, getters, strict=True)):
+        variables[f"source_{index}"] = source
+        variables[f"get_{index}"] = getter
     exec(_compile(tuple(isinstance(source, str | int) for source in sources), result), variables)
     function: Callable[[Any], Any] = variables.pop("get_values")
     return function

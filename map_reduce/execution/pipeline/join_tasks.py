@@ -83,15 +83,15 @@ class BroadcastJoin:
         )
 
     def _watch_empty_keys(self, get_key: KeyFunction, where: str) -> KeyFunction:
-        untold = self._empty_keys
+        unreported = self._empty_keys
 
         def watched(item: Any) -> Any:
-            nonlocal untold
-            if (key := get_key(item)) in untold:
+            nonlocal unreported
+            if (key := get_key(item)) in unreported:
                 key_type_warnings.tell(
                     key_type_warnings.describe_empty_match(key, self._key, where)
                 )
-                untold = set()
+                unreported = set()
             return key
 
         return watched
@@ -130,7 +130,8 @@ class ShuffledJoin:
         """Return the reduce function. ``are_packed`` has a flag for the left and the right side."""
         left, right = (partial(map, unpack_item) if one else iter for one in are_packed)
         unpackers: tuple[Any, Any] = left, right
-        output, how = self._output, self._output.how
+        output = self._output
+        how = output.how
         key_type_warnings.tell(self._warnings)
 
         def join(key: Any, values: list[Any]) -> Iterable[Any]:

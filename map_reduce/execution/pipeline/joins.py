@@ -80,7 +80,8 @@ def join_key_function(key: ItemKey, seen: list[Any] | None = None) -> KeyFunctio
     Args:
         seen: a list that receives the first keys, for ``key_type_warnings.py``.
     """
-    get_key, has_columns = key_function(key), isinstance(key, tuple)
+    get_key = key_function(key)
+    has_columns = isinstance(key, tuple)
 
     def join_key(item: Any) -> Any:
         nonlocal seen
@@ -112,7 +113,8 @@ def _is_unknown(value: Any) -> bool:
 
 def make_pairs(operation: KeyForJoin) -> ItemExpander:
     """Return a function that turns an item into the (key, item) pair to store, if any."""
-    get_key, keeps_unmatched = join_key_function(operation.key), operation.keeps_unmatched
+    get_key = join_key_function(operation.key)
+    keeps_unmatched = operation.keeps_unmatched
     needs_item = operation.is_left or operation.how not in ("semi", "anti")
     name = operation.key if type(operation.key) is str else None
 
@@ -130,7 +132,8 @@ def make_probe(operation: ProbeBroadcast, table: JoinTable, get_key: KeyFunction
     if operation.how in ("semi", "anti"):
         is_wanted = operation.how == "semi"
         return lambda item: [item] if (get_key(item) in first) is is_wanted else []
-    is_left, unmatched = operation.is_left, None if operation.keeps_unmatched else _NO_MATCH
+    is_left = operation.is_left
+    unmatched = None if operation.keeps_unmatched else _NO_MATCH
 
     def probe(item: Any) -> list[Any]:
         key = get_key(item)

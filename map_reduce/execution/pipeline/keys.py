@@ -73,7 +73,9 @@ def _find_in_pair(pair: tuple[Any, ...], name: str) -> Any:
             f"both sides of the pair have a column {name!r}, with different values; choose one "
             f"with a function, such as lambda pair: pair[0][{name!r}]"
         )
-    return values[0] if values else None if any(row is None for row in pair) else MISSING
+    if values:
+        return values[0]
+    return None if any(row is None for row in pair) else MISSING
 
 
 def _no_column_error(item: Any, name: str | int) -> Exception:

@@ -99,7 +99,9 @@ class LaterStepsWriter(ResultWriter):
         self._task = task
         self._count = count
         self._spare_s = 0.0
-        self._spent_s, self._items_in = 0.0, 0  # since the last check
+        # The time spent and the items processed since the last check.
+        self._spent_s = 0.0
+        self._items_in = 0
         self._results_at_a_time = 1
 
     def flush(self) -> None:

@@ -72,7 +72,8 @@ def partition_encoder(format: str, names: Sequence[str]) -> Callable[[Any], tupl
 
     Parquet files omit the partition columns, as other readers expect. Text formats keep them.
     """
-    encode, leaves_out = item_encoder(format), look_up_format(format).kind == "parquet"
+    encode = item_encoder(format)
+    omits_partition_columns = look_up_format(format).kind == "parquet"
 
     def encode_with_partition(item: Any) -> tuple[Partition, Any]:
         columns, cells = split_item(item)
@@ -83,7 +84,7 @@ def partition_encoder(format: str, names: Sequence[str]) -> Callable[[Any], tupl
         except ValueError as error:
             raise _partition_error(item, str(error), "Change the value with assign()") from error
         row = encode(item)
-        if leaves_out:
+        if omits_partition_columns:
             kept = [at for at, field in enumerate(fields) if field not in names]
             if not kept:
                 reason = "it has no column besides those of partition_by"
@@ -115,8 +116,8 @@ def _find_value(item: Any, name: str, fields: list[str], cells: list[Any]) -> An
     raise _partition_error(item, reason, "Convert the column with assign()")
 
 
-def _partition_error(item: Any, reason: str, advice: str) -> Exception:
-    return unwritable_item_error("a row of a partition", item, reason, advice)
+def _partition_error(item: Any, reason: str, hint: str) -> Exception:
+    return unwritable_item_error("a row of a partition", item, reason, hint)
 
 
 class PartitionWriter(ResultWriter):

@@ -331,10 +331,10 @@ class _StageProgram:
             output.sample > 1
             and self._stages[output.sample - 2].output.label.text == output.label.text
         ):
-            stage = self._stages[
-                output.sample - 2
-            ]  # it has chosen the best items, by the user's key
-        keys, key = sorting.sampled_keys(sample), _written_key(stage)
+            # That earlier stage has selected the best items, so it has the user's key.
+            stage = self._stages[output.sample - 2]
+        keys = sorting.sampled_keys(sample)
+        key = _written_key(stage)
         return key_type_warnings.check_ranking(
             key_type_warnings.spread(keys), key, output.label.text
         )
@@ -349,7 +349,8 @@ class _StageProgram:
     def _load_side(self, operation: plan.ProbeBroadcast, task: StageTask) -> BroadcastJoin:
         from map_reduce.execution.pipeline.join_tasks import BroadcastJoin
 
-        stage, side = operation.stage, self._stages[operation.stage - 1]
+        stage = operation.stage
+        side = self._stages[stage - 1]
         load = partial(
             BroadcastJoin, operation, _written_key(side), task.outputs[stage], side.packs
         )
@@ -407,7 +408,7 @@ class _StageProgram:
         if keys is None:
             return fused
 
-        def note(pair: Any) -> Any:
+        def record_key(pair: Any) -> Any:
             keys.add(pair[:1])
             return pair
 
@@ -416,7 +417,7 @@ class _StageProgram:
                 return fused.many(items)
             pairs = iter(fused.many(items))
             return itertools.chain(
-                map(note, itertools.islice(pairs, key_type_warnings.KEYS_MAX)), pairs
+                map(record_key, itertools.islice(pairs, key_type_warnings.KEYS_MAX)), pairs
             )
 
         def end() -> fusion.ItemPairs:

@@ -45,12 +45,12 @@ class WaitingRows:
                 rows.append(value)
         self._add_piece(rows)
 
-    def _add_piece(self, piece: list[Any] | ArrowRows) -> None:
-        if len(piece):
+    def _add_piece(self, chunk: list[Any] | ArrowRows) -> None:
+        if len(chunk):
             self._offsets.append(self._file.seek(0, os.SEEK_END))
-            pickle.dump(piece, self._file, pickle.HIGHEST_PROTOCOL)
+            pickle.dump(chunk, self._file, pickle.HIGHEST_PROTOCOL)
             self.size_bytes += self._file.tell() - self._offsets[-1]
-            self._first_rows.append(len(self) + len(piece))
+            self._first_rows.append(len(self) + len(chunk))
 
     def read(self, start: int, stop: int) -> Iterator[list[Any]]:
         """Yield the values for the rows from ``start`` to ``stop - 1``, in chunks."""

@@ -29,7 +29,8 @@ def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Call
         one."""
         nonlocal last_record, ordinal
         path, _, number = record = locate()
-        last_record, ordinal = record, ordinal + 1 if record == last_record else 0
+        ordinal = ordinal + 1 if record == last_record else 0
+        last_record = record
         return f"{number} {ordinal} {path}"
 
     def is_chosen(item: Any) -> bool:

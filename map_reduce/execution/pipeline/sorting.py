@@ -110,10 +110,8 @@ def _is_ordered_scalar(kind: Any) -> bool:
         return False
     package = kind.__module__.partition(".")[0]
     is_known = package in ("datetime", "uuid", "pathlib", "ipaddress", "numpy", "pandas")
-    is_text = kind.__lt__ in (str.__lt__, bytes.__lt__) and kind.__eq__ in (
-        str.__eq__,
-        bytes.__eq__,
-    )
+    compares_as_text = kind.__lt__ in (str.__lt__, bytes.__lt__)
+    is_text = compares_as_text and kind.__eq__ in (str.__eq__, bytes.__eq__)
     return is_known or is_text or issubclass(kind, Real | Decimal | None)
 
 

@@ -155,14 +155,15 @@ class StagingWriter:
     def _stage(self, whole: OutputPart) -> list[StagedFile]:
         staging = self._staging
         path = self._output.with_name(f"{self._output.name}.staged")
-        place = _StorePlace(staging) if is_address(staging.folder) else _FolderPlace(staging)
+        destination = _StorePlace(staging) if is_address(staging.folder) else _FolderPlace(staging)
         files = []
         try:
             for partition, written in self._cut(whole, path):
                 part, header = _apply_header(path, written, staging.header)
-                name, size_bytes = os.urandom(12).hex(), path.stat().st_size
+                name = os.urandom(12).hex()
+                size_bytes = path.stat().st_size
                 outline = _make_outline(path, part)
-                place.put(path, name)
+                destination.put(path, name)
                 delete_file(path)
                 files.append(
                     StagedFile(staging.folder, name, size_bytes, partition, part, header, outline)
@@ -231,8 +232,8 @@ def _make_outline(path: Path, part: OutputPart) -> bytes:
         data: bytes = csv_files.read_raw_row(text) if kind == "csv" else text.read(1)
     if not part.packing:
         return data
-    packer = make_compressor(part.packing)
-    return packer.compress(data) + packer.flush()
+    compressor = make_compressor(part.packing)
+    return compressor.compress(data) + compressor.flush()
 
 
 class _FolderPlace:
@@ -312,7 +313,8 @@ class _StorePlace:
     def put(self, path: Path, name: str) -> None:
         from map_reduce.readers.storage import uploads
 
-        files, key = self._store.files, f"{self._store.path}/{name}"
+        files = self._store.files
+        key = f"{self._store.path}/{name}"
         self._store.repeat(
             lambda: uploads.upload(files, path, key, running_task().keep_alive).commit()
         )
