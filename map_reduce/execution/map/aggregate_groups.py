@@ -1,7 +1,8 @@
-"""Groups the cells of an ``aggregate`` by names, as ``column_groups.py`` does for one value.
+"""Groups scanned rows for an ``aggregate`` whose columns are all specified by name.
 
-The pairs are those that the reducer of aggregates takes (``reducers/figures.py``): a part for each
-key, or a tuple for each row if keys hardly repeat.
+This extends ``column_groups.py``, which handles one value per row. The pairs have the form that the
+aggregate reducer expects (``reducers/figures.py``): a partial result per key, or a tuple per row if
+keys rarely repeat.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from map_reduce.reducers.figures import FiguresReducer
 
 
 class FigureGrouper(column_groups.ColumnGrouper):
-    """Holds scanned rows with any number of values."""
+    """Groups scanned rows that have any number of value columns."""
 
     def __init__(self, fields: FigureFields, functions: LoadedFunctions, bound_bytes: int) -> None:
         super().__init__(fields, functions, bound_bytes)

@@ -1,13 +1,13 @@
-"""Runs ready-made maps on whole chunks of text, without a call for each line.
+"""Runs built-in maps on whole chunks of text, without a function call per line.
 
-If a job only counts the words or lines of files, the text need not be divided into lines::
+If a job only counts the words or lines of files, the text need not be split into lines::
 
     the map loop   bytes ─▶ lines ─▶ map ─▶ pairs ─▶ table
     here           bytes ──────────────────────────▶ table       (``native/maps.c``)
 
-``matches`` searches for a literal part of its pattern, and then looks only at the lines that have
-it. At bytes that are not UTF-8, the split is restarted in the map loop. ``fields`` runs in that
-loop from the beginning (``column_groups.py``).
+``matches`` searches for a literal substring of its pattern, and then tests only the lines that
+contain it. If the text is not valid UTF-8, the split is restarted in the map loop. ``fields``
+always runs in the map loop (``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -36,20 +36,20 @@ if TYPE_CHECKING:
     from map_reduce.execution.text_batches import TextChunk
 
 LINES_AT_FIRST, LINES_PER_CHECK_MAX = 1 << 10, 1 << 18
-"""How many lines are counted between two checks of memory."""
+"""Initial and maximum number of lines between two memory checks."""
 
 RARE_LINE_RATIO = 16
-"""A text is rare if at most one in this many lines has it."""
+"""A literal counts as rare if at most one in this many lines contains it."""
 
 HEAVY_AFTER_S = 1.0
-"""Lines are called slow only after they have taken this long together."""
+"""Minimum time that a chunk's lines must take in total before they count as slow."""
 
 
 class TextCounter:
-    """Applies a ready-made map to the text of a split, and adds its pairs up.
+    """Applies a built-in map to the text of a split, and sums the values for each key.
 
     Attributes:
-        records, bytes_in: how much of the split is done.
+        records, bytes_in: the number of lines and bytes that have been processed.
     """
 
     def __init__(
@@ -66,12 +66,12 @@ class TextCounter:
         self._tracker = tracker
 
     def run(self, chunks: Iterator[TextChunk | None]) -> None:
-        """Add all of the text to the collector.
+        """Process all chunks of text, and add the counts to the collector.
 
         Raises:
-            RestartNeeded: a part of the text is unusual.
+            RestartNeeded: this fast path cannot handle some of the text.
             InputError: the split cannot be read.
-            OSError: data that does not fit in memory cannot be written to disk.
+            OSError: spilling to disk failed.
         """
         function = self._function
         table = self._collector.table
@@ -100,10 +100,11 @@ class TextCounter:
         added = table.add_from(zip(found, repeat(1), strict=False))
         heavy_s = max(HEAVY_AFTER_S, HEAVY_S * len(lines))
         if not isinstance(added, int) or time.monotonic() - start_s > heavy_s:
-            raise RestartNeeded  # in the map loop, slow records can be given to others
+            # Restart in the map loop, which can hand slow records over to other workers.
+            raise RestartNeeded
 
     def _enter(self, chunk: TextChunk, lines: list[str]) -> Iterator[str]:
-        """Yield these lines of a chunk one by one, so that other threads can see the progress."""
+        """Return an iterator over a chunk's lines that the progress tracker can observe."""
 
         def name(index: int) -> str:
             last = chunk.first_line + chunk.lines
@@ -116,13 +117,13 @@ class TextCounter:
 
 
 def unwrap_map(functions: LoadedFunctions) -> Any:
-    """The map function as the user passed it, to a job or as a pipeline's only step."""
+    """Return the map function as the user passed it to a job, or as a pipeline's only step."""
     function = functions.ready_made or functions.map
     return function.map if isinstance(function, CountingMap) else function
 
 
 def has_text_fast_path(functions: LoadedFunctions) -> bool:
-    """Whether there is a faster way for this map function. Only for jobs that do not sort."""
+    """Whether :class:`TextCounter` supports the map function. Never true for a job that sorts."""
     function = unwrap_map(functions)
     if compiled is None or functions.sorts:
         return False
@@ -131,7 +132,10 @@ def has_text_fast_path(functions: LoadedFunctions) -> bool:
 
 
 def choose_text_adder(function: Any, table: SumTable) -> Callable[[bytes], bool]:
-    """A function that adds what a map function finds in lines to the table; False: it cannot."""
+    """Return a function that applies a built-in map to raw text, and adds the counts to the table.
+
+    That function returns False if it cannot handle the text.
+    """
     assert compiled is not None
     add_words, native_table = compiled.add_words, table.table
     if function is maps.words:
@@ -142,15 +146,17 @@ def choose_text_adder(function: Any, table: SumTable) -> Callable[[bytes], bool]
 
 
 class LinePrefilter:
-    """Finds the lines in which a pattern can match."""
+    """Finds candidate lines for a regular expression by searching for a required substring."""
 
     def __init__(self, pattern: re.Pattern[str]) -> None:
         self.search = pattern.search
         self._literal = required_literal(pattern)
 
     def lines(self, data: bytes, count: int) -> list[str]:
-        """Those of ``count`` lines that have the pattern's literal part, if they are few; otherwise
-        all.
+        """Return the lines that contain the pattern's literal if it is rare, and otherwise all
+        lines.
+
+        ``count`` is the number of lines in ``data``.
 
         Raises:
             UnicodeDecodeError: the text is not UTF-8.
@@ -159,6 +165,7 @@ class LinePrefilter:
         if not literal:
             return lines_of(data)
         if not data.isascii():
+            # Decode only to validate the text, including the lines that are not returned.
             data.decode()
         found: list[str] = []
         left = count // RARE_LINE_RATIO + 1
@@ -177,7 +184,7 @@ class LinePrefilter:
 
 
 def required_literal(pattern: re.Pattern[str]) -> bytes:
-    """The longest text that every match of the pattern contains; b"" if none is known."""
+    """Return the longest literal that every match of the pattern contains, or b"" if unknown."""
     if pattern.flags & re.IGNORECASE:
         return b""
     parser: Any = import_module("re._parser" if sys.version_info >= (3, 11) else "sre_parse")
@@ -195,5 +202,5 @@ def required_literal(pattern: re.Pattern[str]) -> bytes:
     walk(parser.parse(pattern.pattern, pattern.flags & re.VERBOSE))
     try:
         return max(texts, key=len).encode()
-    except UnicodeEncodeError:  # half a character
+    except UnicodeEncodeError:  # The literal contains a lone surrogate.
         return b""

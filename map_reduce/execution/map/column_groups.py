@@ -1,12 +1,12 @@
-"""Groups the rows that were read as cells, and turns them into a few pairs for the collector.
+"""Groups rows that were scanned into raw cells, and condenses them into pairs for the collector.
 
-If the map function is ``maps.fields``, plain rows come without Python objects
-(``readers/columns/``), and the function is called only for the others::
+If the map function is ``maps.fields``, plain rows are read without creating Python objects
+(``readers/columns/``), and the function is called only for the other rows::
 
     plain rows ──▶ cells ──▶ groups ──▶ a few pairs for each key ──┬─▶ collector
     other rows ──▶ records ──▶ map ──▶ a pair for each row ────────┘
 
-The groups are emptied before other rows are mapped, so the values of a key keep their order.
+The groups are flushed before other rows are mapped, so that each key's values stay in order.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ from map_reduce.reducers.columns import condense
 from map_reduce.util.native import compiled, kinds_of
 
 HELD_BYTES_MAX = 32 << 20
-"""The groups are emptied when they need this much memory."""
+"""Memory use at which the groups are flushed to the collector."""
 
 SHARE_OF_BOUND = 64
-"""They also need no more than this part of the task's memory."""
+"""The groups are also flushed when they use 1/N of the task's memory, where N is this value."""
 
 ROWS_AT_FIRST = 1 << 12
-"""Without a combiner, this many rows are handed over early: the collector adapts to them."""
+"""Number of rows that are flushed early if there is no combiner, so the collector can adapt."""
 
 ROWS_PER_KEY_MIN = 8
-"""With fewer rows for the average key, partial results take longer than the values themselves."""
+"""Minimum average number of rows per key at which partial results are cheaper than raw values."""
 
 ROWS_AT_A_TIME = 1 << 12
-"""How many rows become objects at a time, if each becomes a pair."""
+"""Number of rows that are converted to Python objects at a time, if each row becomes a pair."""
 
 
 class ColumnGrouper:
-    """Holds scanned rows until it pays to hand them over.
+    """Buffers and groups scanned rows until it is worth passing them to the collector.
 
     Args:
-        bound_bytes: how much memory the task can use.
+        bound_bytes: the task's memory limit.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ColumnGrouper:
         return len(self._groups)
 
     def add(self, rows: ScannedRows) -> bool:
-        """Add rows, and return whether it is time for :meth:`take_pairs`."""
+        """Add rows, and return whether the caller should now call :meth:`take_pairs`."""
         groups = self._groups
         groups.add(rows.cells, rows.start, rows.end)
         if self._is_probed and len(groups) >= ROWS_AT_FIRST:
@@ -76,7 +76,8 @@ class ColumnGrouper:
         return groups.held_bytes() >= self._bytes_max
 
     def take_pairs(self, collector: Collector) -> Iterator[tuple[Any, Any]]:
-        """Return pairs that replace all rows. Read all of them before more rows are added."""
+        """Remove all rows, and return them as pairs. Exhaust the iterator before adding more
+        rows."""
         return chain.from_iterable(self._take_parts(collector))
 
     def _take_parts(self, collector: Collector) -> Iterator[Iterator[tuple[Any, Any]]]:
@@ -96,11 +97,16 @@ class ColumnGrouper:
         return zip(*self._groups.rows(keys, start, ROWS_AT_A_TIME), strict=True)
 
     def _can_condense(self, keys: list[Any]) -> bool:
-        """Whether keys repeat enough, and all differ: the values of 1 and 1.0 keep their order."""
+        """Whether keys repeat often enough to condense their values, and no two groups have equal
+        keys.
+
+        Equal keys such as 1 and 1.0 are grouped separately, so condensing would reorder their
+        values.
+        """
         return len(self._groups) >= ROWS_PER_KEY_MIN * len(keys) and len(set(keys)) == len(keys)
 
     def _condense(self, keys: list[Any], collector: Collector) -> Iterator[tuple[Any, Any]] | None:
-        """Return fewer pairs than there are rows, or None if that is wrong or does not pay."""
+        """Return partial results as pairs, or None if condensing is incorrect or not worthwhile."""
         groups = self._groups
         if isinstance(collector, SumTableCollector | SumDictCollector):
             totals = groups.totals()
@@ -114,7 +120,7 @@ class ColumnGrouper:
 
 
 def _find_combining_reducer(functions: LoadedFunctions) -> Reducer | None:
-    """Return the ready-made reducer whose combiner the job has, if there is one."""
+    """Return the built-in reducer that provides the job's combiner, or None."""
     reducer = getattr(functions.combine, "__self__", None)
     is_own = isinstance(reducer, Reducer) and functions.combine == reducer.combine
     return reducer if is_own else None

@@ -1,4 +1,4 @@
-"""Turns a job that counts its values into one that adds up ones."""
+"""Turns a job that counts its values into a job that sums ones."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 
 
 class CountingMap:
-    """A map function that replaces all values by 1, so that adding them up counts them."""
+    """Wraps a map function to replace every value with 1, so that summing the values counts
+    them."""
 
     def __init__(self, map: Callable[[Any, Any], Any]) -> None:
         self.map = map
@@ -21,7 +22,8 @@ def with_ones(pairs: Any) -> Any:
     try:
         return map(_with_one, pairs)
     except TypeError:
-        return pairs  # not pairs: the caller reports that
+        # The result is not iterable. The caller reports that error.
+        return pairs
 
 
 def _with_one(pair: Any) -> Any:

@@ -1,8 +1,8 @@
-"""Hands the records of a split to the map loop, and knows which one is being mapped.
+"""Feeds the records of a split to the map loop, and tracks which record is being mapped.
 
-The map loop does not count. It takes records from a list iterator, which knows how many are left.
-So the current record can be determined when it is needed: after an error, for ``origin()``, or by
-the thread that reports progress.
+The map loop keeps no counter. It takes records from a list iterator, which knows how many remain.
+The current record can therefore be computed on demand: after an error, for ``origin()``, or by the
+thread that reports progress.
 """
 
 from __future__ import annotations
@@ -44,13 +44,15 @@ class SplitCursor:
     """The position of a map task in its split.
 
     Args:
-        note: is cleared before records are read, so that a crash in reading is traced to no record.
-        step: the step of a pipeline that takes the pairs, for messages.
+        note: writes the crash trace. The trace is cleared before reading, so that a crash in the
+            reader is not attributed to a record.
+        step: the pipeline step that receives the pairs, for error messages.
 
     Attributes:
-        batch: the records that are being mapped; empty before the first and after the last.
-        records: how many records were in the earlier batches.
-        bytes_in: how many bytes of the split these records have.
+        batch: the records that are being mapped. It is empty before the first and after the last
+            batch.
+        records: the number of records in the earlier batches.
+        bytes_in: the number of input bytes in the earlier batches.
     """
 
     def __init__(
@@ -74,14 +76,15 @@ class SplitCursor:
         self._located = _NOT_LOCATED
 
     def read(self, sizer: BatchSizer) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
-        """Yield the arguments of map for each batch: an iterator of keys, and one of values.
+        """Yield the arguments of map for each batch, as an iterator of keys and an iterator of
+        values.
 
         Args:
-            sizer: gives the most records of each batch.
+            sizer: determines the maximum number of records per batch.
 
         Raises:
             InputError: the split cannot be read.
-            BatchEndedEarly: the caller has not taken all records of a batch.
+            BatchEndedEarly: the caller did not consume all records of a batch.
         """
         window = self._tracker.window
         self._clear_note()
@@ -119,10 +122,13 @@ class SplitCursor:
             self._note("", -1, "", "")
 
     def _keys(self, batch: Batch) -> Iterator[Any]:
-        """Return one key more than there are values. If it is left, the loop has ended early."""
-        if type(batch.values) is ScannedRows:  # map is not called for them
+        """Return the batch's keys plus a sentinel. An unconsumed sentinel reveals an early loop
+        exit."""
+        # The map function is not called for scanned rows.
+        if type(batch.values) is ScannedRows:
             return iter(())
-        if not is_numbered(self._split):  # map ignores the numbers, so none have to be made
+        # The map function ignores the record numbers, so avoid creating them.
+        if not is_numbered(self._split):
             return repeat(0, len(batch.values) + 1)
         if isinstance(batch.keys, range):
             return iter(range(batch.keys.start, batch.keys.stop + 1))
@@ -130,16 +136,16 @@ class SplitCursor:
 
     @property
     def position(self) -> int:
-        """The number by which another attempt finds the current record."""
+        """The position by which another attempt can find the current record."""
         return self.batch.positions[self._index()]
 
     @property
     def number(self) -> int:
-        """How many records of the split come before the last one that was taken."""
+        """The number of records in the split that precede the current record."""
         return self._tracker.window.record_number()
 
     def name(self) -> str:
-        """Describe the current record's place, such as "line 17 of a.txt"."""
+        """Describe the current record's location, such as "line 17 of a.txt"."""
         return describe_record(self._split, self.batch, self._index())
 
     def origin(self) -> Origin | None:
@@ -147,14 +153,14 @@ class SplitCursor:
         return record_origin(self._split, self.batch, self._index()) if self.batch.values else None
 
     def task_input(self) -> TaskInput:
-        """Return the current record, with its true key."""
+        """Return the current record, with its original key and its origin."""
         batch = self.batch
         index = self._index()
         key, value = record_key(self._split, batch, index), without_place(batch.values[index])
         if type(value) is MapArguments:
             if value.key is not None or batch.unit == KEY_UNIT:
                 key = value.key
-            elif batch.path and not batch.unit:  # the key of a whole file is its path
+            elif batch.path and not batch.unit:  # The key of a whole file is its path.
                 key = batch.path
             value = value.value
         return TaskInput(key, value, self.origin())
@@ -182,11 +188,12 @@ class SplitCursor:
         original: BaseException | None = None,
         detail: str = "",
     ) -> UserCodeFailure:
-        """Return a failure at the current record. ``detail`` is appended to its place."""
+        """Return a failure for the current record. ``detail`` is appended to the record's
+        location."""
         return self._failure(UserCodeFailure(kind, detail, headline, original), self.step, None)
 
     def step_failure(self, failed: StepFailure) -> UserCodeFailure:
-        """Return the failure of a pipeline's step at the current record."""
+        """Return the failure of a pipeline step, attributed to the current record."""
         batch = self.batch
         item = format_value(failed.item)
         is_record = bool(batch.values) and format_value(batch.values[self._index()]) == item
@@ -198,7 +205,7 @@ class SplitCursor:
     def _failure(
         self, failure: UserCodeFailure, step: StepLabel | None, call: tuple[Any, Any] | None
     ) -> UserCodeFailure:
-        """Put the function and the current record before the failure's ``where``."""
+        """Prefix the failure's ``where`` with the function and the current record."""
         batch = self.batch
         function = "map" if step is None else step.text
         failure.step = step
@@ -206,7 +213,9 @@ class SplitCursor:
             if step is not None and step.follows_batch and self._last is not None:
                 failure.where = f", at {self._describe_place(*self._last, step)}{failure.where}"
             failure.where = f"in {function}{failure.where}"
-            if call is not None:  # the last batch of a step; an attempt can look for its bad record
+            # A step has failed on its last batch. Keep the call, so that another attempt can search
+            # for the bad record.
+            if call is not None:
                 failure.location = RecordLocation("map", -1, function, "", call)
             return failure
         index = self._index()
@@ -236,4 +245,4 @@ class SplitCursor:
 
 
 class BatchEndedEarly(Exception):
-    """The map function has raised StopIteration, which Python's ``map`` took for the end."""
+    """The map function raised StopIteration, which the built-in ``map`` mistook for the end."""

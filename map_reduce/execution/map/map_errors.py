@@ -1,4 +1,4 @@
-"""Explains why map has failed at a record: it raised, or it gave something other than pairs."""
+"""Explains why map failed for a record: it raised an exception, or did not return pairs."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from map_reduce.execution.shuffle.key_errors import find_key_method
 from map_reduce.execution.step_failures import StepFailure
 
 PAIR_TYPES = (tuple, list)
-"""The types of pairs. A str, set or dict with two items would unpack, but is a mistake."""
+"""Accepted types of pairs. A str, set or dict of length 2 would unpack too, but is a mistake."""
 
 NO_PAIR: Any = object()
-"""Stands for the last pair if map has not given one."""
+"""Sentinel for the most recent pair, if map has not emitted any."""
 
 _STOP_ITERATION = (
     "StopIteration: raised in map by next() at the end of an iterator; pass a default value to "
@@ -26,7 +26,7 @@ _NOT_ITERABLE = re.compile(r"^'(.+)' object is not iterable$")
 
 
 class RejectedPair(Exception):
-    """A check of a pair has raised ``error`` before the pair has reached a collector."""
+    """Validating a pair raised ``error`` before the pair was passed to a collector."""
 
     def __init__(self, pair: Any, error: Exception) -> None:
         super().__init__(pair, error)
@@ -35,11 +35,11 @@ class RejectedPair(Exception):
 
 
 def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) -> UserCodeFailure:
-    """Return the reason why mapping the current record has ended with ``error``.
+    """Return a failure that explains why mapping the current record raised ``error``.
 
     Args:
-        pair: the last pair that map gave. A bad pair always causes an error at once. So if this one
-            is good, the error was raised in the user's map.
+        pair: the last pair that map emitted. An invalid pair always causes an error immediately. So
+            if this pair is valid, the error was raised in the user's map function.
     """
     if isinstance(error, UserCodeFailure):
         return error
@@ -60,7 +60,7 @@ def map_failure(cursor: SplitCursor, error: BaseException, pair: Any = NO_PAIR) 
 
 
 def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserCodeFailure | None:
-    """Return what is wrong with a pair, or None if nothing is."""
+    """Return a failure that describes an invalid pair, or None if the pair is valid."""
     if not isinstance(pair, PAIR_TYPES) or len(pair) != 2:
         return cursor.failure(BadPairError, _explain_bad_pair(pair, cursor.step is not None))
     key = pair[0]
@@ -69,8 +69,9 @@ def _pair_failure(cursor: SplitCursor, error: BaseException, pair: Any) -> UserC
         return cursor.failure(BadKeyError, headline)
     try:
         hash(key)
-    except Exception as unhashable:  # noqa: BLE001  a user's __hash__ can raise anything
-        # Keep the error if it shows the user's lines, or that the node lacks a package.
+    except Exception as unhashable:  # noqa: BLE001  A user-defined __hash__ can raise anything.
+        # Keep the original error if its traceback includes user code, or if it shows that a package
+        # is missing on the node.
         is_kept = find_key_method(unhashable) or isinstance(unhashable, ImportError)
         return cursor.failure(
             BadKeyError, _explain_bad_key(key, unhashable), unhashable if is_kept else None

@@ -1,22 +1,22 @@
-"""The map loop: calls the user's map function for each record, and hands its pairs to a collector.
+"""The map loop: calls the user's map function for each record, and passes its pairs to a collector.
 
-The loop is the one that a programmer would write by hand::
+At its core is the loop that a programmer would write by hand::
 
     for key, record in batch:
         add(map(key, record))
 
-``add`` is compiled code of the collector (``collectors/``), and takes a list of plain pairs. At the
-first other result, such as a generator, the rest of the batch becomes one *stream* of pairs. A
-stream is added in chunks, so memory is checked even while one record gives a million pairs.
-The steps of a pipeline make such a stream of each batch (``pipeline/fusion.py``).
+``add`` is the collector's C function (``collectors/``), and takes a list of plain pairs. At the
+first result of another kind, such as a generator, the rest of the batch becomes a single *stream*
+of pairs. A stream is added in chunks, so memory is checked even while one record emits a million
+pairs. The steps of a pipeline turn every batch into such a stream (``pipeline/fusion.py``).
 
 Everything else happens between batches or chunks: checking memory, spilling, combining, and
-changing the collector. Their size follows the growth of memory (:class:`BatchSizer`). Skipping bad
-records (``execution/skipping/single_pass.py``) and noting each record for a crash report wrap the
-map function.
+switching collectors. Batch and chunk sizes adapt to memory growth (:class:`BatchSizer`). Skipping
+bad records (``execution/skipping/single_pass.py``) and tracing records for a crash report are
+implemented as wrappers around the map function.
 
-Rows that were read as cells need no call. They are grouped, and come as a stream of pairs
-(``column_groups.py``).
+Rows that were scanned into raw cells need no call. They are grouped, and then added as a stream of
+pairs (``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -47,21 +47,21 @@ if TYPE_CHECKING:
     from map_reduce.execution.map.column_groups import ColumnGrouper
 
 BATCH_RECORDS_AT_FIRST = 1 << 6
-"""Number of records that are mapped before the first check of memory."""
+"""Number of records that are mapped before the first memory check."""
 
 BATCH_RECORDS_MAX = 1 << 14
-"""Maximum number of records between two checks of memory."""
+"""Maximum number of records between two memory checks."""
 
 CHUNK_PAIRS_AT_FIRST = 1 << 10
-"""Number of pairs of a stream that are added before the first check of memory."""
+"""Number of pairs that are added from a stream before the first memory check."""
 
 CHUNK_PAIRS_MAX = 1 << 18
-"""Maximum number of pairs of a stream between two checks of memory."""
+"""Maximum number of pairs that are added from a stream between two memory checks."""
 
 WAITING_BYTES_MAX = 16 << 20
-"""Approximate maximum size of the pairs that wait for a writer.
+"""Approximate maximum size of the pairs that are buffered for a writer.
 
-The growth of memory does not show how large they are, because they are freed before each check.
+Memory checks cannot see these pairs, because they are written and freed before each check.
 """
 
 
@@ -70,7 +70,7 @@ class Mapper:
 
     Args:
         function: the map function, with any wrappers.
-        grouper: takes the rows that were read as cells, if there can be any.
+        grouper: receives the rows that were scanned into raw cells, if the reader can produce any.
     """
 
     def __init__(
@@ -98,9 +98,9 @@ class Mapper:
         """Map all records, and return the task's output.
 
         Raises:
-            UserCodeFailure: user code raised, or returned something invalid.
+            UserCodeFailure: user code raised an exception, or returned something invalid.
             InputError: the split cannot be read.
-            RestartNeeded: the collector cannot go on.
+            RestartNeeded: the collector cannot continue.
         """
         tracker = self._tracker
         locate = self._tracker.locate
@@ -108,7 +108,8 @@ class Mapper:
         tracker.locate = self._cursor.locate
         try:
             return self._map_all()
-        finally:  # the cursor refers to the tracker, and such a cycle would keep its records alive
+        finally:
+            # Break the reference cycle between cursor and tracker, which would keep records alive.
             tracker.origin = return_none
             tracker.locate = locate
 
@@ -119,11 +120,12 @@ class Mapper:
                 if type(cursor.batch.values) is ScannedRows:
                     self._group(cursor.batch.values)
                 else:
-                    self._add_grouped()  # earlier rows first, to keep the order of values
+                    # Flush the earlier rows first, to preserve the order of values.
+                    self._add_grouped()
                     self._map_batch(keys, records)
                 self._checkpoint(self._batch_sizer, len(cursor.batch.values), new_pairs=0)
         except BatchEndedEarly:
-            # An iterator has taken a StopIteration of user code for the end of the batch.
+            # An iterator mistook a StopIteration from user code for the end of the batch.
             raise self._failure(StopIteration()) from None
         self._add_grouped()
         try:
@@ -142,20 +144,23 @@ class Mapper:
 
     def _add_grouped(self) -> None:
         if self._grouper:
-            with self._tracker.window.paused():  # otherwise the current record would look slow
+            # Pause the timing, or the current record would appear to be slow.
+            with self._tracker.window.paused():
                 self._add_stream(self._grouper.take_pairs(self._collector))
 
     def _map_batch(self, keys: Iterator[Any], records: Iterator[Any]) -> None:
         if self._stream is not None:
             self._add_stream(self._stream(keys, records))
-            deque(keys, maxlen=0)  # keys that are left would tell the cursor of an early end
+            # Exhaust the keys, or the cursor would conclude that the batch ended early.
+            deque(keys, maxlen=0)
             return
         function = self._function
         add = self._collector.add
         try:
             for key, record in zip(keys, records, strict=False):
                 pairs = function(key, record)
-                # None means that all pairs were added. A number says where add() has stopped.
+                # None means that all pairs were added. A number is the index at which add()
+                # stopped.
                 if (added := add(pairs)) is not None:
                     rest = islice(pairs, added, None)
                     break
@@ -163,7 +168,8 @@ class Mapper:
                 return
         except BaseException as error:
             raise self._failure(error) from error
-        del add, pairs  # these references would keep objects alive through a spill
+        # These references would keep objects alive during a spill.
+        del add, pairs
         self._add_stream(chain(rest, chain.from_iterable(map(function, keys, records))))
 
     def _add_stream(self, pairs: Iterator[Any]) -> None:
@@ -185,8 +191,8 @@ class Mapper:
             added = collector.add_from(chunk)
             if isinstance(added, int):
                 return added
-            # The fast path has handed pairs back. Add the rest one by one, which lets the collector
-            # replace itself with a more general one.
+            # The fast path has rejected some pairs. Add the rest one by one, which lets the
+            # collector replace itself with a more general one.
             for pair in chain(added, chunk):
                 if not isinstance(pair, PAIR_TYPES):
                     raise BadPairError
@@ -198,12 +204,14 @@ class Mapper:
         return 0 if pair is NO_PAIR else most
 
     def _checkpoint(self, sizer: BatchSizer, done: int, new_pairs: int) -> None:
-        """Let the collector optimize, and spill if memory is short."""
-        self._tracker.origin = return_none  # a combiner's values are from several records
+        """Let the collector optimize its pairs, and spill them if memory is low."""
+        # Disable origin(), because a combiner's values come from several records.
+        self._tracker.origin = return_none
         bytes_before = self._written_bytes() if self._written_bytes else 0
         self._collector = self._collector.optimize(new_pairs)
         if sizer.advance(done):
-            with self._tracker.window.paused():  # otherwise the current record would look slow
+            # Pause the timing, or the current record would appear to be slow.
+            with self._tracker.window.paused():
                 self._collector = self._collector.spill()
         if self._written_bytes and (waited_bytes := self._written_bytes() - bytes_before):
             fitting = done * WAITING_BYTES_MAX // waited_bytes
@@ -211,10 +219,11 @@ class Mapper:
         self._tracker.origin = self._cursor.origin
 
     def _failure(self, error: BaseException, pair: Any = NO_PAIR) -> Exception:
-        """Return the exception that ends the pass, if ``error`` was raised after ``pair``.
+        """Return the exception that aborts the pass, given that ``error`` was raised after
+        ``pair``.
 
         Raises:
-            RestartNeeded: an earlier record has an unusable key, and is the one to report.
+            RestartNeeded: an earlier record has an invalid key, and must be reported instead.
         """
         if isinstance(error, UserCodeFailure | RestartNeeded | ItemsEscaped):
             raise error

@@ -1,12 +1,12 @@
-"""Keeps values that map can still change out of a combiner and out of a spill.
+"""Prevents values that map can still mutate from being combined or spilled.
 
 A value is *unfinished* while user code holds a reference to it (``shuffle/values_in_use.py``). It
-stays in memory as an object. So do the later values of its key, since a key's values have to stay
-in order.
+stays in memory as an object. So do all later values with the same key, because a key's values must
+stay in order.
 
-Some values are unfinished for ever, such as the rows of a lookup table that map returns again and
-again. If keeping them would defeat the spill, they are spilled too, and a :class:`ChangeDetector`
-fails the task if one of them changes afterwards.
+Some values stay unfinished forever, such as the rows of a lookup table that map returns repeatedly.
+If keeping them would defeat the spill, they are spilled too, and a :class:`ChangeDetector` fails
+the task if any of them is mutated afterwards.
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ from map_reduce.execution.shuffle.values_in_use import (
 )
 
 PAIRS_PER_OBJECT_MAX = 4
-"""Keeping this many pairs for each object that user code holds adds little to its own memory."""
+"""Number of pairs that may always stay in memory for each object that user code references.
+
+So few pairs add little to the memory that the object occupies anyway.
+"""
 
 
 class UnfinishedPairs(NamedTuple):
-    """Pairs that were taken out of a task's pairs, because map can still change them.
+    """Pairs that were removed from a collector because map can still mutate their values.
 
     Attributes:
-        can_stay: whether a spill frees enough memory without them.
+        can_stay: whether a spill frees enough memory even if these pairs stay in memory.
     """
 
     pairs: Pairs
@@ -47,13 +50,14 @@ class UnfinishedPairs(NamedTuple):
 
 
 def take_from_groups(groups: Groups) -> UnfinishedPairs:
-    """Remove the values of each key from its first unfinished one on."""
+    """Remove and return each key's values, starting at its first unfinished value."""
     taken = Pairs()
     values = list(chain.from_iterable(groups.values()))
     if not can_change(values):
         return UnfinishedPairs(taken, True)
     total = len(values)
-    del values  # its references would count as those of user code
+    # Delete the list, or its references would be mistaken for references from user code.
+    del values
     in_use = objects_in_use(chain.from_iterable(groups.values()))
     if not in_use:
         return UnfinishedPairs(taken, True)
@@ -77,7 +81,8 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
 
 
 def take_from_pairs(pairs: Pairs) -> UnfinishedPairs:
-    """Remove the pairs with unfinished values, and the later pairs with their keys."""
+    """Remove and return the pairs with unfinished values, and all later pairs with the same
+    keys."""
     taken = Pairs()
     total = len(pairs)
     in_use = objects_in_use(pairs.values) if can_change(pairs.values) else {}
@@ -102,14 +107,15 @@ def _can_stay(pairs: int, total: int, objects: int) -> bool:
 
 
 class ChangeDetector:
-    """Finds out whether user code changes objects of which a copy is on disk."""
+    """Detects whether user code mutates objects after they have been spilled to disk."""
 
     def __init__(self) -> None:
         self._objects: list[Any] = []
         self._checksums: list[int | None] = []
 
     def watch(self, values: Iterable[Any]) -> None:
-        """Watch those objects in the values that user code holds, and forget released ones.
+        """Start watching the objects in ``values`` that user code references, and drop released
+        ones.
 
         Raises:
             UserCodeFailure: see :meth:`check`.
@@ -133,10 +139,11 @@ class ChangeDetector:
 
 
 def _checksum(value: Any) -> int | None:
-    """Return the checksum of the value's pickle, or None if it has no pickle."""
+    """Return the checksum of the pickled value, or None if the value cannot be pickled."""
     try:
         return zlib.crc32(dumps_unread(value))
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  such as a connection, which its owner does not pickle
+    except Exception:  # noqa: BLE001
+        # An example is a connection, which the object that owns it omits from its own pickle.
         return None

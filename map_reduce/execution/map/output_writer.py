@@ -1,6 +1,6 @@
-"""Writes the output of a map task: to a file, or into memory while it is small.
+"""Writes the output of a map task to a file, or to memory as long as it is small.
 
-Creating, moving and deleting a file takes longer than a small task.
+Creating, moving and deleting a file can take longer than running a small task.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from map_reduce.messages.local_files import SMALL_BYTES_MAX
 
 
 class MapOutputWriter:
-    """Writes segments one after another.
+    """Writes the segments of a map output sequentially.
 
     Args:
-        path: the path of the file.
-        small: receives a small output instead of the file; its old content is deleted. None: there
-            is always a file.
+        path: the path of the output file.
+        small: a buffer that receives the output instead of the file if it is small. The buffer is
+            cleared first. If None, a file is always written.
 
     Raises:
         OSError: the file cannot be created.
@@ -45,14 +45,15 @@ class MapOutputWriter:
         self._file.write(data)
 
     def finish(self) -> Path | None:
-        """Complete the file. Returns its path, or None if the output is small. Raises OSError."""
+        """Close the file and return its path, or None if the output is in memory. Raises
+        OSError."""
         if self._file is None:
             return None
         self._file.close()
         return self._path
 
     def close(self) -> None:
-        """Close the file in any case. Harmless after :meth:`finish`."""
+        """Close the file if it is open. This is safe to call after :meth:`finish`."""
         if self._file is not None:
             self._file.close()
 

@@ -1,21 +1,21 @@
-"""Maps a sample of the input, to choose the key ranges of a job that sorts.
+"""Maps a sample of the input, to choose the key ranges for a job that sorts.
 
-In a job that sorts, a partition is a range of keys, not of hashes::
+In a job that sorts, a partition is a range of keys rather than of hashes::
 
     bounds            "f"          "m"          "t"
     partitions   0     │     1      │     2      │     3
     keys         … "e" │ "f" … "lz" │ "m" … "sz" │ "t" …
 
-The *bounds* come from a sample of the input that a worker maps before the job begins
-(:func:`sample_bounds`), and are part of the job's specification. They only decide how evenly
-the work is divided: any bounds give the same result. A map task sorts its keys and cuts them at
-the bounds. A reduce task gets its keys as several sorted runs, one after another, which
-Python's sort merges very quickly; then it reduces the keys in order. Partitions are in order,
-and so are their reduce tasks and the parts of the result.
+The *bounds* come from an input sample that a worker maps before the job starts
+(:func:`sample_bounds`), and are part of the job's specification. They only affect load balancing:
+any bounds produce the same result. A map task sorts its keys and splits them at the bounds. A
+reduce task receives its keys as consecutive sorted runs, which Python's sort merges very quickly,
+and then reduces the keys in order. The partitions are ordered, and so are their reduce tasks and
+the parts of the result.
 
-``util/ordering.py`` defines the order. Keys that are not equal, but neither smaller nor larger than
-one another, are in the same range and stay in the order of the sequential run: a map task's
-sort is stable, and its keys come before those of later tasks.
+``util/ordering.py`` defines the order. Keys that tie without being equal fall into the same range,
+and keep the order of a sequential run, because a map task's sort is stable and its keys precede
+those of later tasks.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ from map_reduce.system import signals
 from map_reduce.util.ordering import IncomparableError, in_order
 
 SAMPLE_S_MAX = 1.0
-"""After this time no more records of a sample are mapped, if there are any keys."""
+"""Time after which sampling stops, provided that at least one key has been found."""
 
 MAPPING_S_MAX = 1.5
-"""A record that is still being mapped after this time is interrupted, since a client waits."""
+"""Time after which sampling interrupts a running map call, because the client is waiting."""
 
 SAMPLE_PAIRS_MAX = 1 << 16
 
 SAMPLE_RECORDS_MAX = 4096
-"""For each input."""
+"""Maximum number of records that are sampled from each input."""
 
 PAIRS_OF_RECORD_MAX = 1 << 12
 
 RecordCallback = Callable[[int, Batch, int], object]
-"""Called before a record is mapped, with the input's number, the batch and the place in it."""
+"""Callback before a record is mapped. It receives the input number, the batch and the index."""
 
 
 def sample_bounds(
@@ -64,12 +64,12 @@ def sample_bounds(
     ranges: int,
     begin: RecordCallback = lambda number, batch, index: None,
 ) -> Sampled:
-    """Map some records of each input, and cut their keys into ranges of about equal weight.
+    """Map some records of each input, and split their keys into ranges of roughly equal weight.
 
-    Records that cannot be mapped are skipped: the job itself will report them.
+    Records that cannot be mapped are skipped, because the job itself will report them.
 
     Raises:
-        UserCodeFailure: two keys have no order.
+        UserCodeFailure: two keys cannot be compared.
         InputError: the records cannot be read.
     """
     with _time_limit(MAPPING_S_MAX) as limit:
@@ -90,17 +90,18 @@ def sample_bounds(
             bounds = bounds[1::2]
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  the job will report keys that do not pickle
+    except Exception:  # noqa: BLE001  The job itself will report keys that cannot be pickled.
         return Sampled(b"", 0, limit.is_over)
     return Sampled(pickled, len(bounds), limit.is_over)
 
 
 class _TimeIsOver(BaseException):
-    """Raised in user code. Not an Exception, since user code catches those."""
+    """Interrupts user code at the time limit. As a BaseException, it escapes ``except
+    Exception``."""
 
 
 class _TimeLimit:
-    """A signal handler that raises only in user code, and otherwise notes that time is over."""
+    """A signal handler that records the timeout, and raises only if user code is running."""
 
     is_over = False
     _is_in_user_code = False
@@ -111,7 +112,7 @@ class _TimeLimit:
             raise _TimeIsOver
 
     def call_interruptibly(self, call: Callable[..., list[Any]], *arguments: Any) -> list[Any]:
-        """Call a function and return its result. Raises _TimeIsOver."""
+        """Call a function, and let the time limit interrupt it with _TimeIsOver."""
         self._is_in_user_code = True
         try:
             return call(*arguments)
@@ -121,7 +122,7 @@ class _TimeLimit:
 
 @contextmanager
 def _time_limit(limit_s: float) -> Iterator[_TimeLimit]:
-    """Call the limit after this time, but never outside the main thread."""
+    """Yield a time limit that fires after ``limit_s``. Outside the main thread, it never fires."""
     limit = _TimeLimit()
     if threading.current_thread() is not threading.main_thread():
         yield limit
@@ -136,10 +137,12 @@ def _map_sample(
     limit: _TimeLimit,
     begin: RecordCallback,
 ) -> tuple[Groups, dict[int, Any]]:
-    """The keys of the records' pairs, each with one value for each pair; and for each key, by its
-    identity, a record that gave it."""
+    """Map the sample, and return its groups and the source record of each key.
+
+    Each group has one placeholder value per pair. The records are indexed by ``id(key)``.
+    """
     sampled = _SampledPairs(limit)
-    tasks: dict[int, TaskFunction] = {}  # one for each input
+    tasks: dict[int, TaskFunction] = {}  # input number -> map function
     may_emit_at_end = isinstance(map, PerTask)
     end_s = time.monotonic() + SAMPLE_S_MAX
     try:
@@ -164,7 +167,7 @@ def _map_sample(
 
 
 def _round_robin(inputs: Sequence[Iterator[Batch]]) -> Iterator[tuple[int, Batch, int]]:
-    """Yield a record of each input, then the next of each: input number, batch and place in it."""
+    """Yield (input number, batch, index) for the inputs' records, in round-robin order."""
     for records in zip_longest(*(_first_records(batches) for batches in inputs)):
         for number, record in enumerate(records):
             if record:
@@ -172,7 +175,7 @@ def _round_robin(inputs: Sequence[Iterator[Batch]]) -> Iterator[tuple[int, Batch
 
 
 class _SampledPairs:
-    """The pairs of a sample."""
+    """Accumulates the keys that map emits for a sample, and the source record of each key."""
 
     def __init__(self, limit: _TimeLimit) -> None:
         self.groups = Groups()
@@ -181,7 +184,7 @@ class _SampledPairs:
         self._limit = limit
 
     def take(self, record: Any, call: Callable[..., Any], *arguments: Any) -> None:
-        """Add the pairs of a call for this record. Raises _TimeIsOver."""
+        """Call the map function for a record, and add the emitted keys. Raises _TimeIsOver."""
         groups = self.groups
         try:
             for key in self._limit.call_interruptibly(_emitted_keys, call, *arguments):
@@ -192,13 +195,16 @@ class _SampledPairs:
                     self.origins[id(key)] = record
         except (MemoryError, OSError):
             raise
-        except Exception:  # noqa: BLE001  the job will report it
+        except Exception:  # noqa: BLE001  The job itself will report the error.
             return
 
 
 def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
-    """The keys of a call's first pairs. All pairs are read first, because a record that raises is
-    skipped, and its other keys may not be comparable with the rest."""
+    """Return the keys of the first pairs that a call emits.
+
+    The keys are collected before any is used. A record that raises is skipped entirely, because its
+    other keys may not be comparable with the rest.
+    """
     keys = [key for key, _ in islice(call(*arguments), PAIRS_OF_RECORD_MAX)]
     for key in keys:
         hash(key)
@@ -207,15 +213,16 @@ def _emitted_keys(call: Callable[..., Any], *arguments: Any) -> list[Any]:
 
 
 def _first_records(batches: Iterator[Batch]) -> Iterator[tuple[Batch, int]]:
-    """The first records, each as its batch and its place there."""
+    """Return an iterator of (batch, index) for an input's first records."""
     records = ((batch, index) for batch in batches for index in range(len(batch.values)))
     return islice(records, SAMPLE_RECORDS_MAX)
 
 
 def choose_bounds(keys: list[Any], weights: list[int], ranges: int) -> list[Any]:
-    """The first keys of ranges of about equal weight.
+    """Return the keys that split the sorted ``keys`` into ranges of roughly equal weight.
 
-    There are at most ``ranges`` - 1. A key with the weight of several ranges gets its own.
+    Each bound is the first key of a range, and there are at most ``ranges - 1`` bounds. A key that
+    outweighs several ranges gets a range of its own.
     """
     ends = list(accumulate(weights))
     if not ends:

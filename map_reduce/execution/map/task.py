@@ -1,14 +1,16 @@
-"""Maps the split of a task, in the fastest way that is right for it.
+"""Maps a task's split, using the fastest method that gives correct results.
 
-There are up to three passes over the split. Nearly all tasks need only one:
+There are up to three passes over the split, but nearly all tasks need only one:
 
-1. Ready-made maps count words or lines of plain text without a call for each (``builtin_maps.py``).
-2. The map loop runs with the fastest collector, which converts itself if it has to.
-3. If the collector cannot go on (:class:`RestartNeeded`), the loop runs with the general one.
+1. Built-in maps count the words or lines of plain text without a call per line
+   (``builtin_maps.py``).
+2. The map loop runs with the fastest collector, which converts itself if necessary.
+3. If that collector cannot continue (:class:`RestartNeeded`), the loop runs again with the general
+   collector.
 
-An attempt that checks each pair only makes the last pass. One that shuffles nothing has a single
+An attempt that validates every pair runs only the last pass. A map-only attempt has a single
 collector (:meth:`MapPhase.write`). In each pass of the map loop, ``maps.fields`` and an
-``aggregate`` by names get their plain rows as columns (``column_groups.py``).
+``aggregate`` over named columns read their plain rows as columns (``column_groups.py``).
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ if TYPE_CHECKING:
 
 
 class MappedSplit(NamedTuple):
-    """The output of a map task, and how much input it is from."""
+    """The output of a map task, with the number of input records and bytes that it consumed."""
 
     segments: EncodedSegments
     records: int
@@ -65,10 +67,10 @@ class MapPhase:
     """The map phase of one attempt.
 
     Args:
-        block: the file with the bytes of the split, if it is a block.
-        note: notes each record for a crash report, if not None.
-        bad_records: decides which records are skipped; None if none may be.
-        reader: reads the split, if this is one of several pieces of an attempt.
+        block: the file that contains the split's data, if the split is a block.
+        note: if given, traces each record for a crash report.
+        bad_records: decides which records are skipped, or None if skipping is disabled.
+        reader: reads the split, if this phase produces one of an attempt's partial outputs.
     """
 
     def __init__(
@@ -91,16 +93,16 @@ class MapPhase:
         self._note = note
         self._bad_records = bad_records
         self._checks_pairs = bad_records is not None and bad_records.caution is Caution.ALL
-        # Unused columns are left out, unless a record may have to be shown whole in a report.
+        # Omit unused columns, unless an error report may have to show a whole record.
         self._is_narrow = bool(functions.unread) and note is None and not self._checks_pairs
 
     def run(self, on_restart: Callable[[], None]) -> MappedSplit:
-        """Map the split. ``on_restart`` is called before records are mapped a second time.
+        """Map the split. ``on_restart`` is called before any records are mapped a second time.
 
         Raises:
-            UserCodeFailure: user code raised, or returned something invalid.
+            UserCodeFailure: user code raised an exception, or returned something invalid.
             InputError: the split cannot be read.
-            OSError: pairs that do not fit in memory cannot be written.
+            OSError: spilling to disk failed.
         """
         if self._checks_pairs:
             return self._map_generally()
@@ -114,7 +116,7 @@ class MapPhase:
         return self._map_generally()
 
     def write(self, writer: ResultWriter) -> MappedSplit:
-        """Map the split, and hand all pairs to the writer. Raises as :meth:`run`."""
+        """Map the split, and pass all pairs to the writer. Raises the errors of :meth:`run`."""
         from map_reduce.execution.map.collectors.part import PartCollector
 
         collector = PartCollector(writer, self._functions.limit, self._tracker.window.end_early)
@@ -122,7 +124,8 @@ class MapPhase:
         return self._map(collector, self._functions.map, context)
 
     def _can_count_text(self) -> bool:
-        """Whether the first pass applies. It sees chunks of text, so it cannot note records."""
+        """Whether the text fast path (pass 1) applies. It reads chunks, so it cannot trace
+        records."""
         work = self._work
         functions = self._functions
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)
@@ -150,15 +153,17 @@ class MapPhase:
         functions = self._functions
         if type(fields := unwrap_map(functions)) is not Fields:
             return self._map(*choose_collector(functions, self._work, context), context)
-        # Grouped rows come as their number, so the collector must add, even in a job that counts.
+        # Grouped rows are emitted as a count per key, so the collector must sum the values, even in
+        # a job that counts.
         collector, _ = choose_collector(functions._replace(map=fields), self._work, context)
         function = functions.map
-        if isinstance(function, CountingMap) and fields.value is None:  # its values are ones
+        # Without a value column, every value is already 1.
+        if isinstance(function, CountingMap) and fields.value is None:
             function = function.map
         return self._map(collector, function, context)
 
     def _map_generally(self) -> MappedSplit:
-        """Run the map loop with the collector that takes any pair (pass 3)."""
+        """Run the map loop with the general collector, which accepts any pair (pass 3)."""
         context = self._new_context()
         return self._map(GroupCollector(context), self._functions.map, context)
 
@@ -168,7 +173,8 @@ class MapPhase:
         note = self._note
         self._tracker.window.batch_records = self._functions.batch_records
         self._tracker.window.has_frames = self._functions.recut is not None
-        # A job's only task gives its keys in the order of the input, and a shuffle would not.
+        # A job that runs as a single task returns its keys in input order, which a shuffle would
+        # change.
         shows_order = isinstance(self._work, WholeWork) and not self._functions.sorts
         self._tracker.window.shows_borders = self._functions.shows_borders or shows_order
         wanted = self._find_wanted_cells()
@@ -233,7 +239,7 @@ class MapPhase:
         return ColumnGrouper(fields, self._functions, bound_bytes)
 
     def _find_wanted_cells(self) -> WantedCells | None:
-        """Return the cells that a ready-made map reads; None for any other function."""
+        """Return the columns that a built-in map reads, or None for any other map function."""
         function = unwrap_map(self._functions)
         if type(function) not in (Fields, FigureFields):
             return None

@@ -1,4 +1,4 @@
-"""Defines what passes between the reduce loop and its mergers."""
+"""Defines the data types that the reduce loop and the mergers exchange."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from map_reduce.execution.shuffle.memory import SpillGauge
 from map_reduce.execution.shuffle.segments import Segment
 
 Segments = Iterator[tuple[int, Segment]]
-"""The segments of a partition in the order of splits, each with its size in bytes."""
+"""The segments of a partition in split order, each with its size in bytes."""
 
 
 class KeyBatch(NamedTuple):
-    """Keys that are ready for reduce.
+    """A batch of keys with their values, ready to be reduced.
 
     Attributes:
-        lists: all values of each key. The reduce loop empties this list, to free them early.
-        start, end: the share of the partition that is done before and after these keys, 0 to 1.
+        lists: all values of each key. The reduce loop clears the entries to free the values early.
+        start, end: the fraction of the partition that is complete before and after this batch.
     """
 
     keys: list[Any]
@@ -30,19 +30,19 @@ class KeyBatch(NamedTuple):
 
 
 class SumBatch(NamedTuple):
-    """Sums that are the results of their keys, so that reduce need not be called."""
+    """Per-key totals that are already the final results, so reduce need not be called."""
 
     totals: PartitionTotals
 
 
 class MergeContext(NamedTuple):
-    """What the mergers of one reduce task share.
+    """The state that the mergers of one reduce task share.
 
     Attributes:
-        folder: the folder for data that does not fit in memory.
-        sorts: whether keys must come in order.
-        may_add: returns whether the ints of the current partition may be added up; None if the job
-            does not add.
+        folder: the folder for spill files.
+        sorts: whether keys must be yielded in sorted order.
+        may_add: returns whether the current partition's ints may be summed. It is None if the job
+            does not sum its values.
         sums_are_results: whether reduce returns a key's sum unchanged.
         count_spill: called with the number of bytes that a merger has written to disk.
     """
@@ -56,8 +56,8 @@ class MergeContext(NamedTuple):
     count_spill: Callable[[int], None]
 
     def is_memory_short(self, new_bytes: int) -> bool:
-        """Return whether memory is short after a segment was read, even without the results that
-        are not written yet."""
+        """Return whether memory is low after reading a segment, even once the results are
+        flushed."""
         if not self.gauge.is_over_after(new_bytes):
             return False
         if self.results.is_empty:
@@ -67,7 +67,7 @@ class MergeContext(NamedTuple):
 
 
 def drain(segments: list[tuple[int, Segment]]) -> Segments:
-    """Yield the segments of a list, and remove each from it, so that its memory can be freed."""
+    """Yield the segments of a list, removing each one so that its memory can be freed."""
     segments.reverse()
     while segments:
         yield segments.pop()

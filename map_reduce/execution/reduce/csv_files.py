@@ -1,6 +1,6 @@
-"""Formats CSV files that have a header, and gives a file that is already written other columns.
+"""Formats CSV files that have a header, and rewrites existing files with different columns.
 
-The quotes are chosen so that ``readers/csv/separator.py`` finds no separator but the comma.
+Fields are quoted such that ``readers/csv/separator.py`` can only detect the comma as the separator.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ _PLAIN_NAME = re.compile(r"\w[\w .-]*")
 
 
 def begin_csv(names: Sequence[str], format: str) -> tuple[str, Callable[[Sequence[Any]], str]]:
-    """Return the header of a file with these columns, and the function that formats its rows."""
+    """Return the header line for a file with these columns, and a function that formats a row."""
     is_plain = all(map(_PLAIN_NAME.fullmatch, names))
     if split_format(format)[0] != "csv-raw":
         names = [f"'{name}" if looks_like_formula(name) else name for name in names]
-    # With a single column, any sign that its name shares with its cells could be the separator.
+    # With a single column, any character that occurs in both the name and the cells could be
+    # mistaken for the separator.
     quote_all = len(names) == 1 and not is_plain
     return (
         csv_row_formatter(quote_all=not is_plain)(names),
@@ -60,11 +61,11 @@ def rewrite_csv(
     has_header: bool,
     digests: bool = False,
 ) -> OutputPart:
-    """Replace a file with one that has these columns, below the names if there are any.
+    """Rewrite a CSV file to have the given ``columns``, with ``names`` as its header if given.
 
     Args:
-        written: the columns that the file has. A row can lack the last of them.
-        has_header: whether it has a header, which is left out.
+        written: the file's current columns. A row may omit trailing columns.
+        has_header: whether the file currently has a header, which is then dropped.
 
     Raises:
         OSError: the file cannot be written.
@@ -96,13 +97,13 @@ def rewrite_csv(
 
 
 def read_csv_header(path: Path, packing: str) -> list[str]:
-    """Return the names of the columns of a file that a task has written."""
+    """Return the column names of a CSV file that a task has written."""
     with long_fields(), closing(read_rows(path, packing)) as rows:
         return next(rows)
 
 
 def read_rows(path: Path, packing: str) -> Generator[list[str], None, None]:
-    """Yield the header and the rows. Unlike the reader of inputs, this leaves out none."""
+    """Yield the header and all rows of a CSV file. Unlike the input reader, skip no rows."""
     with open(path, "rb") as file:
         data = unpack(file, packing)
         with io.TextIOWrapper(data, "utf-8", "surrogateescape", newline="") as text:
@@ -110,7 +111,7 @@ def read_rows(path: Path, packing: str) -> Generator[list[str], None, None]:
 
 
 def read_raw_row(file: Any) -> bytes:
-    """Read the bytes of the next row, which can have several lines."""
+    """Read the raw bytes of the next CSV row, which can span several lines."""
     lines = []
     quotes = 0
     while line := file.readline():
@@ -122,7 +123,7 @@ def read_raw_row(file: Any) -> bytes:
 
 
 def unpack(file: Any, packing: str) -> Any:
-    """Return a file from which the uncompressed bytes of this one are read."""
+    """Wrap a file to decompress it. ``packing`` is the compression format, or "" for none."""
     if packing == "gz":
         return import_gzip().open(file)
     return import_zstd().ZstdFile(file) if packing else file

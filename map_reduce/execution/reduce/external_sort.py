@@ -1,20 +1,19 @@
-"""Sorts pairs that do not fit in memory, by merging sorted runs.
+"""Sorts pairs that do not fit in memory, with an external merge sort.
 
-In a job that sorts, a *run* is all pairs that are
-in memory at one time, written in the order of their keys, in pieces. At the end all runs are read
-in parallel, one piece of each at a time. So each pair is written once and read once, in whatever
-order the keys come::
+A *run* consists of all pairs that were in memory at one time, written to disk in key order and in
+chunks. At the end, all runs are read side by side, one chunk of each at a time. Each pair is thus
+written once and read once, regardless of the order of the incoming keys::
 
     memory, sorted ──▶ run 0 ─ run 1 ─ … ─ run 63 ──merge──▶ blocks of keys, in order ──▶ reduce
                                             └─ if there are FAN_IN: one run of the next generation
 
-Pieces are small: one piece of each of ``FAN_IN`` runs takes about half the memory of a run. Each
-merge step takes the keys up to the *bound*, the lowest of the last keys of all current pieces: all
-later keys of any run are at least as large. Sorting is stable and runs are taken in the order in
-which they were written. So a key's values stay in order, and of equal keys the first is kept.
+Chunks are small: one chunk from each of ``FAN_IN`` runs takes about half as much memory as a run.
+Each merge step takes the keys up to the *bound*, which is the smallest of the current chunks' last
+keys. No run has a smaller key left. The sort is stable, and runs are read in the order in which
+they were written. So a key's values stay in order, and the first of several equal keys is kept.
 
-This requires keys that can be compared, and that are equal only if a dict treats them as equal
-(``shuffle/pairs.py``). Other keys are divided into parts (``overflow.py``).
+The keys must be comparable, and may tie only if a dict treats them as equal (``shuffle/pairs.py``).
+Other keys are divided into parts instead (``overflow.py``).
 """
 
 from __future__ import annotations
@@ -40,33 +39,33 @@ from map_reduce.execution.shuffle.segments import Segment
 from map_reduce.execution.shuffle.value_file import ValueFile
 
 FAN_IN = 64
-"""How many runs of a generation are merged at a time."""
+"""Number of runs that are merged into one run of the next generation."""
 
 
 class SortedRuns:
-    """Sorted runs, in their own files.
+    """The sorted runs of an external merge sort, stored in one file per generation.
 
     Args:
-        path: the base name of the files, which are created when needed.
+        path: the base name of the files, which are created on demand.
 
     Attributes:
-        bytes: how much was written, including merges.
+        bytes: the number of bytes written, including intermediate merges.
     """
 
     def __init__(self, path: Path) -> None:
         self.bytes = 0
         self._path = path
-        self._generations: list[
-            RunFile
-        ] = []  # of single runs, of runs merged from FAN_IN of these, …
+        # Generation 0 has the original runs. Each later run merges FAN_IN runs of the previous one.
+        self._generations: list[RunFile] = []
         self._ends: list[Any] = []  # the first and last key of each run
-        self._piece_pairs = 0  # the most pairs in a piece
+        self._piece_pairs = 0  # maximum number of pairs per chunk
 
     def __len__(self) -> int:
         return sum(runs.runs for runs in self._generations)
 
     def take(self, keys: list[Any]) -> bool:
-        """Whether these sorted keys can be a run next to the existing ones."""
+        """Check that these sorted keys are comparable with the other runs, and if so record the
+        range."""
         ends = [*self._ends, keys[0], keys[-1]]
         try:
             fit = are_totally_ordered(ends) and bool(sorted(ends))
@@ -77,10 +76,10 @@ class SortedRuns:
         return fit
 
     def add(self, chunks: Iterator[tuple[list[Any], list[Any]]], pairs: int) -> None:
-        """Write a run of ``pairs`` sorted pairs. Call :meth:`settle` after freeing them.
+        """Write a run of ``pairs`` sorted pairs. Call :meth:`settle` after freeing the pairs.
 
         Raises:
-            UserCodeFailure: a key or value does not pickle, though it did before.
+            UserCodeFailure: a key or value can no longer be pickled.
             OSError: the file cannot be written.
         """
         piece_pairs = max(1, pairs // (2 * FAN_IN))
@@ -88,7 +87,7 @@ class SortedRuns:
         self._write(0, chunks)
 
     def settle(self) -> None:
-        """Merge full generations. Raises as :meth:`add`."""
+        """Merge each full generation into a run of the next. Raises the errors of :meth:`add`."""
         number = 0
         while number < len(self._generations):
             runs = self._generations[number]
@@ -109,11 +108,11 @@ class SortedRuns:
 
     @property
     def held_bytes(self) -> int:
-        """The size of all current runs."""
+        """The total size of the runs that are currently on disk."""
         return sum(runs.bytes for runs in self._generations)
 
     def merged(self) -> Iterator[tuple[Pairs, int]]:
-        """The merged pairs; see :func:`merge_runs`."""
+        """Return the pairs of all runs in key order. See :func:`merge_runs`."""
         oldest_first = reversed(self._generations)
         return merge_runs(list(chain.from_iterable(map(_open_runs, oldest_first))))
 
@@ -131,7 +130,7 @@ class SortedRuns:
 
 
 class _RunReader:
-    """The current piece of a run."""
+    """Reads a sorted run, one chunk at a time."""
 
     def __init__(self, pieces: Iterator[tuple[int, Segment]]) -> None:
         self.keys: list[Any] = []
@@ -176,11 +175,12 @@ def _open_runs(runs: RunFile) -> list[_RunReader]:
 
 
 def merge_runs(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
-    """Yield the pairs of all runs in order, in blocks, each with the bytes read for it. Only the
-    last key of a block can also be the first of the next one.
+    """Merge the runs, and yield blocks of sorted pairs, each with the number of bytes read for it.
+
+    Only a block's last key can continue in the next block.
 
     Raises:
-        UserCodeFailure: two keys have no order.
+        UserCodeFailure: two keys cannot be compared.
     """
     readers = [reader for reader in readers if reader.load()]
     while readers:
@@ -191,9 +191,11 @@ def merge_runs(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
                 reader.move_to(block, bisect_left(reader.keys, bound, reader.index))
             block.sort()
         except (TypeError, UnorderedKeys):
-            sorted_keys(chain(block.keys, *(reader.keys for reader in readers)))  # names the keys
+            # Sort again to raise an error that names the incomparable keys.
+            sorted_keys(chain(block.keys, *(reader.keys for reader in readers)))
             raise
-        for reader in readers:  # also the bound itself, which can continue for many pieces
+        # Add the pairs whose key equals the bound. They can span many chunks.
+        for reader in readers:
             while reader.has_pairs() and reader.keys[reader.index] == bound:
                 reader.move_to(block, bisect_right(reader.keys, bound, reader.index))
                 if not reader.has_pairs() and reader.load():
@@ -207,12 +209,13 @@ def merge_runs(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
 def group_merged_blocks(
     blocks: Iterator[tuple[Pairs, int]], gauge: SpillGauge, file: ValueFile
 ) -> Iterator[tuple[list[Any], list[Any], int]]:
-    """Yield keys, all values of each, and the bytes read, from merged blocks.
+    """Group merged blocks by key, and yield the keys, their value lists and the bytes read.
 
     Args:
-        file: the file for a key's values if they do not fit in memory.
+        file: receives a key's values if they do not fit in memory.
     """
-    pending: Any = None  # the last key's values so far; more may follow
+    # The values of the last key so far, which can continue in the next block.
+    pending: Any = None
     key: Any = None
     for block, read_bytes in blocks:
         keys, lists = group_block(block)
@@ -238,7 +241,7 @@ def group_merged_blocks(
 
 
 def group_block(block: Pairs) -> tuple[list[Any], list[Any]]:
-    """Take the groups out of sorted pairs: their keys, and the values of each."""
+    """Group sorted pairs by key, and empty the block. Return the keys and their value lists."""
     keys, counts = count_sorted_keys(block.keys)
     values = block.values
     block.clear()
@@ -255,7 +258,7 @@ def _view_if_on_disk(values: Any) -> Any:
 def flatten_groups(
     groups: Mapping[Any, list[Any]], ordered: Iterable[Any]
 ) -> Iterator[tuple[list[Any], list[Any]]]:
-    """Yield the pairs of groups, one key at a time."""
+    """Yield a list of repeated keys and a list of values for each group, in the given key order."""
     for key in ordered:
         values = groups[key]
         yield [key] * len(values), values

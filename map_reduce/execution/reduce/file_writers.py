@@ -1,7 +1,7 @@
-"""One writer for each kind of file, for tasks and the script alike.
+"""Writers for text, CSV and Parquet files, used by both tasks and the script.
 
-A writer takes the values that the encoders of ``writers/formats.py`` return. Its
-:class:`ColumnRule` says whether these are the results of a job or the items of a pipeline.
+A writer takes the values that the encoders in ``writers/formats.py`` return. Its
+:class:`ColumnRule` specifies whether they are a job's results or a pipeline's items.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ def open_file_writer(
     schema: Schema = UNKNOWN,
     metadata: dict[bytes, bytes] | None = None,
 ) -> ResultWriter:
-    """Return the writer for a file in this format.
+    """Return a writer for a file in the given format.
 
-    ``schema`` has the types for Parquet, and the columns of any file without rows. Only Parquet
-    keeps ``metadata``.
+    ``schema`` provides the types for Parquet, and the columns for any file that has no rows. Only
+    Parquet stores ``metadata``.
     """
     kind = look_up_format(format).kind
     if kind == "parquet":
@@ -68,11 +68,12 @@ def open_file_writer(
 
 
 class CsvWriter(TextWriter):
-    """Writes rows of CSV, and tells the client their columns.
+    """Writes CSV rows, and reports their columns to the client.
 
-    If the rule has a header, the values are cells, which are placed below it. The header names the
-    columns of the first batch; if later rows have more, the file is written again at the end.
-    Otherwise the values are finished lines, and ``columns`` notes what their cells mean.
+    If the rule calls for a header, the values are cells, which are aligned with the header. The
+    header lists the columns of the first batch. If later rows add columns, the file is rewritten at
+    the end. Without a header, the values are formatted lines, and ``columns`` records the layout of
+    their cells.
     """
 
     def __init__(
@@ -100,7 +101,8 @@ class CsvWriter(TextWriter):
     def _write_header(
         self, layouts: Iterable[tuple[ResultColumn, ...]]
     ) -> Callable[[Sequence[Any]], str]:
-        from map_reduce.execution.reduce.csv_files import begin_csv  # late: it imports csv
+        # Imported lazily, because it imports csv.
+        from map_reduce.execution.reduce.csv_files import begin_csv
 
         layouts = dict.fromkeys(layouts)
         warn_of_spellings(layouts)
@@ -115,7 +117,8 @@ class CsvWriter(TextWriter):
         self.flush()
         if self._schema and not self.records:
             self._write_header([columns_of_schema(self._schema)])
-        if self.columns.has_names:  # they can be too many for a part, so they follow the rows
+        # There can be too many column names for the part's metadata, so append them after the rows.
+        if self.columns.has_names:
             self.add(0, self.columns.encode())
         part = replace(super().finish(), is_as_job=self._rule.has_keys)
         if self.columns.has_names:
@@ -129,7 +132,8 @@ class CsvWriter(TextWriter):
         return replace(part, columns=_columns_to_report(names))
 
     def _rewrite(self, part: OutputPart, names: dict[ResultColumn, str]) -> OutputPart:
-        from map_reduce.execution.reduce.csv_files import rewrite_csv  # late: it imports csv
+        # Imported lazily, because it imports csv.
+        from map_reduce.execution.reduce.csv_files import rewrite_csv
 
         path = self._path
         digests = self._digest is not None
@@ -146,15 +150,16 @@ class CsvWriter(TextWriter):
 
 
 class ParquetWriter(ResultWriter):
-    """Keeps its rows as pickles, and writes the file at the end, when their types are known.
+    """Buffers rows as pickles, and writes a Parquet file at the end, when the types are known.
 
-    If the rule has no keys, the values are rows of cells, or those of ``files.pairs_of_frame``.
+    If the rule has no keys, the values are rows of cells, or come from ``files.pairs_of_frame``.
     """
 
     def __init__(
         self, path: Path, rule: ColumnRule, schema: Schema, metadata: dict[bytes, bytes] | None
     ) -> None:
-        super().__init__(path, digests=False)  # it always computes that of the finished file
+        # The pickles need no digest. ``finish`` always computes the digest of the Parquet file.
+        super().__init__(path, digests=False)
         self._rule = rule
         self._schema = schema
         self._metadata = metadata
@@ -166,16 +171,21 @@ class ParquetWriter(ResultWriter):
         super()._append(data)
 
     def _encode(self, keys: list[Any], values: list[Any]) -> bytes:
-        from map_reduce.writers.arrow_rows import add_to_union  # late: few jobs need it
+        # Imported lazily, because few jobs write Parquet.
+        from map_reduce.writers.arrow_rows import add_to_union
 
         if not self._rule.has_keys:
             keys, values = [], [add_to_union(self._union, rows) for rows in filter(None, values)]
         return super()._encode(keys, values)
 
     def finish(self) -> OutputPart:
-        """See ResultWriter. If the values of a column have no common type, it raises OutputError;
-        for a job, as a failure of reduce."""
-        from map_reduce.writers.parquet import write_parquet  # late: few jobs need it
+        """Write the Parquet file, and return its part. See :meth:`ResultWriter.finish`.
+
+        Raises OutputError if a column's values have no common type. For a job, that error is
+        reported as a failure of reduce.
+        """
+        # Imported lazily, because few jobs write Parquet.
+        from map_reduce.writers.parquet import write_parquet
 
         path = self._path.with_name(f".{self._path.name}.parquet.unfinished")
         pickles = super().finish()
@@ -202,11 +212,13 @@ class ParquetWriter(ResultWriter):
         return replace(part, ref=BlockRef("", self.bytes, digest.digest()))
 
     def _tables(self, pickles: OutputPart) -> Iterator[Any]:
-        from map_reduce.writers.arrow_table import TableTypes, build_table  # late: few jobs need it
+        # Imported lazily, because few jobs write Parquet.
+        from map_reduce.writers.arrow_table import TableTypes, build_table
         from map_reduce.writers.items import rows_to_table, to_tables
 
         types = TableTypes("file", self._schema)
-        if not (self.records or self._rule.has_keys):  # readers need a column
+        # Parquet readers require at least one column, even in an empty file.
+        if not (self.records or self._rule.has_keys):
             columns = columns_of_schema(self._schema) or [EMPTY_COLUMN]
             yield rows_to_table([], ColumnUnion(columns), None, types)
         with io.BytesIO(pickles.inline) if pickles.ref is None else open(self._path, "rb") as file:
@@ -219,9 +231,9 @@ class ParquetWriter(ResultWriter):
 
 
 def _columns_to_report(columns: Iterable[ResultColumn]) -> tuple[ResultColumn, ...]:
-    """Return the columns for a task's part, or none if the names in its file say the same.
+    """Return the columns to list in a task's part, or () if the file's own names are sufficient.
 
-    Parts are kept in the job's records, which have little room.
+    Parts are stored in the job's DHT records, whose size is limited.
     """
     columns = tuple(columns)
     fields = [field for _, field in columns]

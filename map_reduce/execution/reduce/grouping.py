@@ -1,9 +1,9 @@
-"""The general merger: groups any keys and values, on disk if they do not fit in memory.
+"""The general merger, which groups any keys and values, and spills to disk if necessary.
 
-Keys are grouped in a dict. A job that sorts has mostly different keys, and sorting its pairs is
-faster than that (``shuffle/pairs.py``), so it is tried first. ``overflow.py`` moves data to disk
-when memory is short. At the end, the data on disk is either sorted runs, which are merged, or
-parts, each of which is merged like a partition of its own.
+Keys are grouped in a dict. In a job that sorts, most keys are usually distinct, and sorting the
+pairs is faster (``shuffle/pairs.py``), so that is tried first. ``overflow.py`` spills data when
+memory is low. At the end, the spilled data consists either of sorted runs, which are merged, or of
+parts, each of which is merged like a separate partition.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from map_reduce.execution.shuffle.segments import Segment
 
 
 class PartOfPartition(NamedTuple):
-    """Describes the segments that are merged: a whole partition, or a part of one that was on disk.
+    """Describes the input of a merge: a whole partition, or a part of one that was spilled.
 
     Attributes:
-        level: 1 for a whole partition, and one more for each time that it was divided.
-        carried: more keys with all their values, which belong to this part's range of keys.
-        sample: some of the part's keys, in a job that sorts.
+        level: 1 for a whole partition, plus 1 for each time that it has been divided.
+        carried: additional keys in this part's key range, each with all of its values.
+        sample: a sample of the part's keys, in a job that sorts.
     """
 
     level: int = 1
@@ -55,10 +55,10 @@ Merge = Callable[[Segments, MergeContext, PartOfPartition], Iterator[KeyBatch | 
 
 
 class GeneralMerger:
-    """Merges one partition, or one part of it.
+    """Groups the segments of one partition, or of one part of a partition.
 
     Args:
-        merge_part: merges each part into which this one is divided.
+        merge_part: the function that recursively merges each spilled part.
     """
 
     def __init__(self, context: MergeContext, part: PartOfPartition, merge_part: Merge) -> None:
@@ -71,11 +71,11 @@ class GeneralMerger:
         )
 
     def run(self, segments: Segments) -> Iterator[KeyBatch | SumBatch]:
-        """Yield all keys with their values, in order if the job sorts.
+        """Yield all keys with their values, in key order if the job sorts.
 
         Raises:
-            UserCodeFailure: a key's own methods raised, or two keys have no order.
-            OSError: data that does not fit in memory cannot be written.
+            UserCodeFailure: a key's method raised an exception, or two keys cannot be compared.
+            OSError: spilling to disk failed.
         """
         with closing(self._overflow) as overflow:
             if self._sorts_runs and self._part.level < RANGE_LEVELS_MAX:
@@ -96,8 +96,12 @@ class GeneralMerger:
             self._context.count_spill(overflow.bytes)
 
     def _sort_pairs(self, segments: Segments) -> tuple[Pairs | None, Segments]:
-        """Collect pairs without grouping them, as long as their keys can be sorted and hardly
-        repeat. Returns the sorted pairs that are in memory, or None and the segments to group."""
+        """Collect pairs without grouping them, as long as their keys are sortable and rarely
+        repeat.
+
+        On success, return the sorted pairs that are still in memory, and the exhausted segments.
+        Otherwise return None, and the segments that have to be grouped.
+        """
         pairs = Pairs()
         taken: list[tuple[int, Segment]] = []
         for size_bytes, segment in segments:
@@ -117,7 +121,8 @@ class GeneralMerger:
         return None, drain(taken)
 
     def _group(self, segments: Segments) -> Groups:
-        """Group the segments. Returns the groups that are still in memory."""
+        """Group the segments by key, spilling as needed. Return the groups that remain in
+        memory."""
         groups = Groups()
         for size_bytes, segment in segments:
             lists = segment.lists
@@ -135,7 +140,7 @@ class GeneralMerger:
         return groups
 
     def _merge_runs(self, runs: SortedRuns, groups: Groups) -> Iterator[KeyBatch]:
-        """Yield the keys of the sorted runs, and among them those of the groups."""
+        """Merge the sorted runs with the groups that are in memory, and yield the keys in order."""
         others = sorted_keys(groups)
         total_bytes = max(1, runs.held_bytes)
         done_bytes = 0
@@ -154,7 +159,7 @@ class GeneralMerger:
         yield KeyBatch(others, [groups[key] for key in others], start, 1.0)
 
     def _merge_parts(self, groups: Groups) -> Iterator[KeyBatch | SumBatch]:
-        """Yield the groups that are in memory, and then those of each part on disk."""
+        """Yield the groups that are in memory, followed by the groups of each spilled part."""
         overflow = self._overflow
         runs = self._overflow.runs
         groups.update(self._part.carried)
@@ -176,7 +181,8 @@ class GeneralMerger:
                 yield batch
 
     def _take_by_range(self, groups: Groups) -> dict[int, Mapping[Any, Any]]:
-        """If parts are ranges of keys, remove all groups, and return them by their parts."""
+        """If the parts are key ranges, remove all groups, and return them indexed by part
+        number."""
         ranges = self._overflow.ranges
         if ranges is None:
             return {}
@@ -200,7 +206,7 @@ def _has_different_keys(segment: Segment) -> bool:
 
 
 def _try_to_sort(pairs: Pairs) -> bool:
-    """Sort the pairs. Returns False if their keys cannot be compared."""
+    """Sort the pairs. Return False if their keys cannot be compared."""
     try:
         pairs.sort()
     except UnorderedKeys:

@@ -1,6 +1,6 @@
-"""Checks that keys have the same hashes here as in the process that wrote their segment.
+"""Checks that keys have the same hashes in the reducing process as in the mapping process.
 
-If they do not, equal keys can be in different partitions, and would not be reduced together.
+Otherwise, equal keys could end up in different partitions, and would not be reduced together.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from map_reduce.execution.shuffle.segments import FINGERPRINT_MODULUS, Segment, 
 
 
 def check_hashes(header: SegmentHeader, segment: Segment, source: str) -> None:
-    """Compare the fingerprint in a segment's header with that of its keys in this process.
+    """Compare the hash fingerprint in a segment's header with the one computed in this process.
 
     Raises:
-        UserCodeFailure: the hash of a user's class of keys differs.
-        ConfigError: the hashes of str and bytes differ.
+        UserCodeFailure: a user-defined key class hashes differently in the two processes.
+        ConfigError: str and bytes hash differently in the two processes.
     """
     if is_plain_fingerprint(header.hashes):
         return

@@ -1,16 +1,16 @@
-"""Merges the segments of a partition into groups: each key with all its values.
+"""Merges the segments of a partition into groups, each of which is a key with all its values.
 
 A *merger* is a generator function. It reads all segments of a partition, and then yields the groups
-in batches. If it finds that it is not suited to the segments, it yields nothing and returns them,
-and the next merger goes on. :func:`merge` tries them in this order:
+in batches. If it cannot handle the segments, it yields nothing and returns them for the next
+merger. :func:`merge` tries the mergers in this order:
 
 ===================== =======================================================================
-:func:`merge_sums`    ints, if the job adds up: one sum for each key, and no lists
+:func:`merge_sums`    ints, if the job sums its values: one total per key, and no lists
 :func:`merge_packed`  plain keys with plain values that fit in memory: sorted as bytes
-``grouping.py``       everything else, on disk if it does not fit in memory
+``grouping.py``       everything else, spilled to disk if it does not fit in memory
 ===================== =======================================================================
 
-All of them keep the values of a key in the order of the segments, and of equal keys the first.
+All mergers keep a key's values in segment order, and keep the first of several equal keys.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from map_reduce.execution.shuffle.tables import KEYS_AT_A_TIME, VALUES_AT_A_TIME
 from map_reduce.util.native import compiled
 
 UNWRITTEN_VALUES_MAX = 1 << 17
-"""Number of values after which results are written.
+"""Number of values after which the buffered results are flushed.
 
-The results can be as long as the values, and are still in the processor's cache.
+The results can be as large as the values, and at this point they are still in the CPU cache.
 """
 
 Merging = Generator[KeyBatch | SumBatch, None, Segments | None]
-"""Yields batches and returns None, or yields nothing and returns the segments."""
+"""A merger's generator. It yields batches and returns None, or returns the segments unmerged."""
 
 
 def merge(
     segments: Segments, context: MergeContext, part: PartOfPartition = NEW_PARTITION
 ) -> Generator[KeyBatch | SumBatch, None, None]:
-    """Yield the groups of a partition, or of a part of one, by the first merger that can."""
+    """Yield the groups of a partition or part, using the first merger that can handle them."""
     fast_mergers = (merge_sums, merge_packed) if compiled is not None and not part.carried else ()
     for merger in fast_mergers:
         refused = yield from merger(segments, context)
@@ -49,10 +49,10 @@ def merge(
 
 
 def merge_sums(segments: Segments, context: MergeContext) -> Merging:
-    """Add up the sums of the map tasks.
+    """Add up the partial sums from the map tasks.
 
-    A sum can replace the values that it was made from. So if a segment has other values, or memory
-    runs short, the sums so far become the first segments for the next merger.
+    A total can replace the values that went into it. So if a segment has values other than ints, or
+    memory runs low, the totals so far become the first segments for the next merger.
     """
     if context.may_add is None:
         return segments
@@ -71,7 +71,8 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
     total = len(totals)
     done = 0
     for _, segment in totals.segments():
-        for first in range(0, len(segment.keys), KEYS_AT_A_TIME):  # lists take more room than sums
+        # Convert a few keys at a time, because lists need more memory than totals.
+        for first in range(0, len(segment.keys), KEYS_AT_A_TIME):
             keys = segment.keys[first : first + KEYS_AT_A_TIME]
             lists = [[value] for value in segment.values[first : first + KEYS_AT_A_TIME]]
             yield KeyBatch(keys, lists, done / total, (done + len(keys)) / total)
@@ -80,7 +81,7 @@ def merge_sums(segments: Segments, context: MergeContext) -> Merging:
 
 
 def merge_packed(segments: Segments, context: MergeContext) -> Merging:
-    """Group pairs as bytes, and create the objects of a few keys at a time."""
+    """Group pairs in serialized form, and create Python objects for only a few keys at a time."""
     pairs = PackedPairs(sorts=context.sorts)
     # Segments can be read only once, so keep them in case the next merger has to take over.
     taken: list[tuple[int, Segment]] = []
@@ -94,7 +95,9 @@ def merge_packed(segments: Segments, context: MergeContext) -> Merging:
         pairs.clear()
         return drain(taken)
     taken.clear()
-    unwritten = 0  # values of keys that have many
+    # The approximate number of values since the last flush. Only batches whose keys have many
+    # values are counted.
+    unwritten = 0
     for total, done, keys, lists in groups:
         yield KeyBatch(keys, lists, done / total, (done + len(keys)) / total)
         unwritten += VALUES_AT_A_TIME if len(keys) < KEYS_AT_A_TIME else 0

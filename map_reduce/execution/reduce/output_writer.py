@@ -6,9 +6,9 @@ Results are written in parts of limited size::
     │ pickled ([keys], [values]) ││ pickled ([keys], [values]) ││
     └───────────────────────────┘└───────────────────────────┘└ …
 
-A pickle marks its own end, so the parts simply follow one another, and a reader
-(``client/results/``) holds one at a time. Few results form one part, which is sent in the
-outcome itself. More go to a file as they are made.
+Pickles are self-delimiting, so the parts are simply concatenated, and a reader
+(``client/results/``) keeps only one in memory at a time. A small output is sent inline, in the
+attempt's outcome. A larger one is written to a file as the results are produced.
 """
 
 from __future__ import annotations
@@ -40,32 +40,32 @@ from map_reduce.writers.text import encode_lines as bytes_of_lines
 from map_reduce.writers.text import result_to_lines
 
 INLINE_BYTES_MAX = 64 << 10
-"""Results up to this size are sent in the outcome itself."""
+"""Maximum size of an output that is sent inline in the attempt's outcome, instead of as a file."""
 
 PART_RECORDS_MAX = 1 << 16
 
 PART_COLUMNS_MAX = 100
-"""A part names no more columns, because the records of a job have little room."""
+"""Maximum number of columns listed in an output part. A job's DHT records have limited space."""
 
 
 class ResultWriter:
-    """Collects results, and writes them when there are many.
+    """Buffers results, and writes them in pickled parts.
 
     Attributes:
-        keys, values: results not written yet, to which callers append.
-        records: how many results were written.
-        encoded_bytes: the size of the results that ``flush`` has taken, before any compression.
+        keys, values: the buffered results. Callers append to these lists directly.
+        records: the number of results written.
+        encoded_bytes: the size of the flushed results, before any compression.
 
     Args:
-        path: the file for results of more than ``INLINE_BYTES_MAX``.
+        path: the output file, which is created only if the results exceed ``INLINE_BYTES_MAX``.
         digests: whether to compute that file's digest.
     """
 
     EMPTY_OUTPUT = dump_lists([], [])
-    """The bytes if there are no results."""
+    """The content of an output that has no results."""
 
     defers = False
-    """Whether steps have yet to run on some results (``pipeline/later_steps.py``)."""
+    """Whether some results were deferred to the next stage (``pipeline/later_steps.py``)."""
 
     def __init__(self, path: Path, *, digests: bool = True) -> None:
         self.keys: list[Any] = []
@@ -80,19 +80,20 @@ class ResultWriter:
 
     @property
     def is_empty(self) -> bool:
-        """Whether all results are written."""
+        """Whether no results are buffered."""
         return not self.keys
 
     def settle(self) -> None:
-        """Write the results if there are enough for a part. Raises as :meth:`flush`."""
+        """Flush the buffer if it has enough results for a part. Raises the errors of
+        :meth:`flush`."""
         if len(self.keys) >= PART_RECORDS_MAX:
             self.flush()
 
     def flush(self) -> None:
-        """Write all results that are held.
+        """Write all buffered results.
 
         Raises:
-            UserCodeFailure: a result does not pickle; the error names its key and type.
+            UserCodeFailure: a result cannot be pickled. The error names its key and type.
         """
         keys, values = self.keys, self.values
         first = 0
@@ -105,26 +106,28 @@ class ResultWriter:
         values.clear()
 
     def add_pickled(self, parts: Iterable[tuple[bytes, int]]) -> None:
-        """Write parts that are already pickled, each with its number of results, after all that is
-        held. Raises as :meth:`flush`."""
+        """Flush the buffer, and then write parts that are already pickled.
+
+        Each part comes with its number of results. Raises the errors of :meth:`flush`.
+        """
         self.flush()
         for data, records in parts:
             self._append(data)
             self.records += records
 
     def _write(self, keys: list[Any], values: list[Any]) -> None:
-        """Write a part. Subclasses override this to keep their rows elsewhere."""
+        """Encode and write one part. Subclasses override this to store their rows elsewhere."""
         data = self.encode_part(keys, values)
         self.encoded_bytes += len(data)
         self._append(data)
 
     def encode_part(self, keys: list[Any], values: list[Any]) -> bytes:
-        """Return the bytes of a part without writing them. Raises as :meth:`flush`."""
+        """Return the encoded part without writing it. Raises the errors of :meth:`flush`."""
         try:
             return self._encode(keys, values)
         except MemoryError:
             raise
-        except Exception as error:  # a user's __reduce__ can raise anything
+        except Exception as error:  # A user-defined __reduce__ can raise anything.
             raise self._explain_unpicklable(keys, values, error) from error
 
     def _explain_unpicklable(
@@ -149,10 +152,12 @@ class ResultWriter:
         return dump_lists(keys, values, apart=1)
 
     def finish(self) -> OutputPart:
-        """Write the rest. If there is a file, the part's ref has no name: the node adds it.
+        """Write the remaining results, and return a description of the output.
+
+        If the output is a file, its block reference has no name yet. The node adds the name.
 
         Raises:
-            UserCodeFailure: as :meth:`flush`.
+            UserCodeFailure: see :meth:`flush`.
             OSError: the file cannot be written.
         """
         self.flush()
@@ -169,7 +174,7 @@ class ResultWriter:
         return None
 
     def close(self) -> None:
-        """Close the file in any case. Harmless after :meth:`finish`."""
+        """Close the file if it is open. This is safe to call after :meth:`finish`."""
         if self._file is not None:
             self._file.close()
 
@@ -189,7 +194,8 @@ def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -
 
 
 class TextWriter(ResultWriter):
-    """A ResultWriter whose values are the text of each key in turn: see ``writers/formats.py``."""
+    """A ResultWriter for text files. Each value is a key's formatted text
+    (``writers/formats.py``)."""
 
     EMPTY_OUTPUT = b""
 
@@ -202,7 +208,8 @@ class TextWriter(ResultWriter):
         self._keys_of_texts = 0
 
     def add(self, keys: int, text: bytes | bytearray) -> None:
-        """Add the text of some keys. It is written after that of ``values``."""
+        """Buffer the formatted text for ``keys`` results. It is written after the text in
+        ``values``."""
         self._texts.append(text)
         self._keys_of_texts += keys
 
@@ -239,24 +246,25 @@ class TextWriter(ResultWriter):
 
 
 def write_lines(keys: list[Any], results: Iterator[Any], writer: TextWriter) -> int:
-    """Write the results of these keys in the format "lines". Needs the compiled part.
+    """Write the results for these keys in the "lines" format. Requires the C extension.
 
-    This format is for many results, so there are few steps for each key: compiled code checks its
-    lines and adds them to the text. ``writers/text.py`` does the same for one key, and explains
-    errors. Tests compare both.
+    This format is meant for large outputs, so the work per key is minimal: C code validates the
+    lines and appends them to the text. ``writers/text.py`` does the same for a single key, and
+    produces the error messages. Tests check that both agree.
 
     Returns:
         The number of results.
 
     Raises:
-        Exception: whatever the iterator raises, or the format for the last result.
+        Exception: any error from the iterator, or from formatting its most recent result.
     """
     assert compiled is not None
     text = bytearray()
     add_lines = compiled.add_lines
     count = 0
     for count, result in enumerate(results, 1):
-        if not add_lines(text, result):  # it is not plain, or does not fit
+        # Fall back to Python if the result is not of a plain type, or is invalid in this format.
+        if not add_lines(text, result):
             text += bytes_of_lines([result_to_lines(keys[count - 1], read_iterator(result))])
     writer.add(count, text)
     return count

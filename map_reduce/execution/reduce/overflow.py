@@ -1,25 +1,26 @@
-"""Moves the groups of a partition to disk if they do not fit in memory.
+"""Spills the groups of a partition to disk if they do not fit in memory.
 
-Grouping starts in memory. If memory runs short, there are two ways, which both keep each key's
-values in order:
+Grouping starts in memory. If memory runs low, two strategies apply. Both preserve the order of each
+key's values:
 
-- **Keys with a large share of all values** get a file for their values (``shuffle/disk_list.py``),
-  present and future, from which reduce reads them. This happens only the first time, while all
-  values so far are in memory.
-- **All other keys** go to disk as a run, divided into ``PARTS`` parts by another hash, and
-  grouping continues with the next values. When everything is read, each part is grouped in the
-  same way, and can overflow again. When no more hashes are left to divide keys by, each key's
-  values go to the file.
+- **Keys with a large fraction of all values** have their current and future values stored in a file
+  (``shuffle/disk_list.py``), from which reduce reads them. Such keys are selected only before the
+  first run is written, while all values so far are still in memory.
+- **All other keys** are written to disk as a run, divided into ``PARTS`` parts by a different hash,
+  and grouping continues with the next values. After all input is read, each part is grouped in the
+  same way, and can overflow again. Once all hash functions are used up, every key's values are
+  stored in the file.
 
     partition ──▶ groups ──┬─ fit ──────────────────────────────────────────▶ reduce
                            ├─ few keys, many values ──▶ values on disk ─────▶ reduce
                            └─ many keys ──▶ 32 parts on disk ──▶ each again ─┘
 
-In a job that sorts, runs are sorted by key and merged (``external_sort.py``), in one pass for any
-order of keys. That requires keys whose order agrees with their equality. Otherwise the parts are
-ranges of keys, chosen from a sample of the keys so far, and are reduced in order. Keys whose values
-are in the file are reduced with the part in whose range they are. If keys come in order, nearly all
-are in the last part. But the sample goes on, so that part is divided evenly when it is grouped.
+In a job that sorts, runs are sorted by key and merged (``external_sort.py``), which takes one pass
+for any input order. This requires keys whose ordering is consistent with equality. For other keys,
+the parts are key ranges, which are chosen from a sample of the keys so far and reduced in order. A
+key whose values are in the file is reduced with the part that covers its range. If the keys come in
+sorted order, nearly all fall into the last part. But sampling continues, so that part is divided
+evenly when it is grouped.
 """
 
 from __future__ import annotations
@@ -45,32 +46,32 @@ PARTS = 32
 """The number of parts into which a partition is divided if it does not fit."""
 
 LARGE_SHARE = 8
-"""A key has a large share if it has more than one in this many of all values."""
+"""A key's values are moved to a file if they exceed 1/N of all values, where N is this value."""
 
 RANGE_LEVELS_MAX = 64
-"""How often a range of keys can be divided."""
+"""Maximum recursion depth for dividing a key range."""
 
 SAMPLE_KEYS_PER_RUN, SAMPLE_KEYS_MAX = 1 << 6, 1 << 12
-"""How many keys of each run are added to the sample, and at which size it is halved."""
+"""Number of keys sampled from each run, and the size at which the sample is halved."""
 
 FEW_KEYS = 16
-"""If there are no more keys than this, each has a large share."""
+"""If there are at most this many keys, the values of all keys are moved to a file."""
 
 
 class PartitionOverflow:
-    """The data on disk of one partition, or of a part of one.
+    """The spilled data of one partition, or of one part of a partition.
 
     Args:
-        folder: the folder for its files.
-        level: how often its keys were divided by their hashes, from 1.
-        sorts: whether the parts are ranges of keys, in order.
-        merges: whether to sort and merge runs, if the keys allow it.
-        sample: some of the keys that will come, if they are known.
+        folder: the folder for the spill files.
+        level: the number of times that the keys have been partitioned, starting at 1.
+        sorts: whether the parts are ordered key ranges.
+        merges: whether to use an external merge sort, if the keys allow it.
+        sample: a sample of the expected keys, if one is available.
 
     Attributes:
-        ranges: the parts' ranges in a job that sorts, once a run was written.
-        merging: the sorted runs, or None if parts are used.
-        values: the file for the values of keys that have too many.
+        ranges: the parts' key ranges in a job that sorts, once a run has been written.
+        merging: the sorted runs, or None if the data is divided into parts.
+        values: the file for the values of very large groups.
     """
 
     def __init__(
@@ -99,15 +100,15 @@ class PartitionOverflow:
 
     @property
     def bytes(self) -> int:
-        """How many bytes are on disk."""
+        """The number of bytes that have been spilled to disk."""
         merging = self._merged_bytes if self.merging is None else self.merging.bytes
         return self.runs.bytes + self.values.bytes + merging
 
     def make_room(self, groups: Groups) -> None:
-        """Make room by moving data of ``groups`` to disk.
+        """Free memory by moving data from ``groups`` to disk.
 
         Raises:
-            UserCodeFailure: a key or value does not pickle, though it did before.
+            UserCodeFailure: a key or value can no longer be pickled.
             OSError: a file cannot be written.
         """
         last = self.level == (RANGE_LEVELS_MAX if self._sorts else len(PRIMES))
@@ -121,7 +122,7 @@ class PartitionOverflow:
         self.run(groups)
 
     def run(self, groups: Groups) -> None:
-        """Write everything in memory to disk, except for keys whose values are there already."""
+        """Write all groups to disk as a run, except those whose values are already in a file."""
         ordered = self._sort_for_merging(groups)
         stored = _entries_on_disk(groups)
         irregular = _entries_on_disk(groups.irregular)
@@ -149,19 +150,22 @@ class PartitionOverflow:
             self._keys_per_run = max(1, self._keys_per_run // 2)
 
     def _choose_ranges(self) -> RangePartitioner:
-        """Return the ranges of the parts. They are chosen once, from the sample so far."""
+        """Return the parts' key ranges. They are chosen on the first call, from the sample so
+        far."""
         if self.ranges is None:
             self.ranges = RangePartitioner.cut(sorted_keys(self._sample), PARTS)
         return self.ranges
 
     def samples_of_parts(self) -> list[list[Any]]:
-        """Return some keys of each part. Raises UserCodeFailure if two keys have no order."""
+        """Return each part's sampled keys. Raises UserCodeFailure if two keys cannot be
+        compared."""
         if self.ranges is None:
             return [[] for _ in range(PARTS)]
         return self.ranges.partition_keys(self._sample)
 
     def _sort_for_merging(self, groups: Groups) -> list[Any]:
-        """The sorted keys if they can be a run. Otherwise merging ends, and the list is empty."""
+        """Return the sorted keys if they can form a sorted run. Otherwise stop merging, and return
+        []."""
         if self.merging is None or not groups:
             return []
         keys = list(groups)
@@ -174,7 +178,7 @@ class PartitionOverflow:
         return []
 
     def _leave_merging(self) -> None:
-        """Continue with parts instead of merging."""
+        """Abandon the merge sort, and redistribute the existing sorted runs into parts."""
         merging = self.merging
         self.merging = None
         if not merging:
@@ -191,7 +195,7 @@ class PartitionOverflow:
         self._merged_bytes = merging.bytes
 
     def _write_parts(self, groups: Groups) -> None:
-        """Write a run, divided into parts."""
+        """Write the groups to disk as one run that is divided into parts."""
         if not groups:
             return
         ranges = self._choose_ranges() if self._sorts else None
@@ -201,10 +205,10 @@ class PartitionOverflow:
         self.runs.add((part, data) for part, data, _ in segments)
 
     def spill_sorted(self, pairs: Pairs) -> None:
-        """Write sorted pairs to disk. Earlier runs can have the same keys.
+        """Write sorted pairs to disk. Their keys can also occur in earlier runs.
 
         Raises:
-            UserCodeFailure: as for :meth:`make_room`, or two keys have no order.
+            UserCodeFailure: see :meth:`make_room`. Also raised if two keys cannot be compared.
             OSError: a file cannot be written.
         """
         self._add_to_sample(pairs.keys)
@@ -222,10 +226,9 @@ class PartitionOverflow:
 
     def _move_values_to_disk(self, groups: Groups, *, all_keys: bool) -> None:
         bound = 0 if all_keys else sum(map(len, groups.values())) // LARGE_SHARE
-        moved: dict[
-            int, DiskValuesBuilder
-        ] = {}  # by the identity of the lists that the values leave
-        entries: dict[Any, Any] = groups  # a DiskValuesBuilder accepts new values like a list
+        moved: dict[int, DiskValuesBuilder] = {}  # id of the original list -> its replacement
+        # A DiskValuesBuilder accepts new values like a list, so it can replace one in the groups.
+        entries: dict[Any, Any] = groups
         for key, values in entries.items():
             if len(values) > bound and type(values) is list:
                 moved[id(values)] = stored = DiskValuesBuilder(self.values)
@@ -237,14 +240,15 @@ class PartitionOverflow:
                 by_form[form] = moved.get(id(values), values)
 
     def close(self) -> None:
-        """Delete its files. That of values is deleted when none of them is used any more."""
+        """Delete the run files. The values file is deleted later, once its values are no longer
+        used."""
         self.runs.close()
         if self.merging is not None:
             self.merging.close()
 
 
 def open_disk_lists(groups: Groups) -> None:
-    """Replace values on disk by the lists through which reduce reads them."""
+    """Replace each builder of on-disk values with the list-like view that reduce receives."""
     entries: dict[Any, Any] = groups
     for key, values in entries.items():
         if type(values) is DiskValuesBuilder:

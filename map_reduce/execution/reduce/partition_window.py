@@ -1,6 +1,6 @@
-"""Lets a reduce task give the partitions that it has not begun to other workers.
+"""Lets a reduce task release its unstarted partitions to other workers.
 
-No key is reduced twice by this, so it also suits functions that must be called only once.
+No key is ever reduced twice, so this is also safe for functions that must be called only once.
 """
 
 from __future__ import annotations
@@ -12,18 +12,24 @@ from collections.abc import Iterator
 from map_reduce.messages.work import Rest
 
 SPLIT_REDUCE_S_MIN = 0.2
-"""Keys that take less time together are not worth several tasks."""
+"""Minimum estimated duration of a reduce task for which splitting it is worthwhile."""
 
 JUDGED_AFTER_S = 0.05
-"""The first partition also pays for imports, and hundreds of others are judged by it."""
+"""Minimum running time before a reduce task's speed is estimated.
+
+The first partition includes the time for imports, which would distort the estimate for the others.
+"""
 
 
 class PartitionWindow:
-    """The partitions of an attempt. Its reducing thread iterates, and its watcher gives back.
+    """The partitions that a reduce attempt is responsible for.
+
+    The reducing thread iterates over the partitions, and the watcher thread can release unstarted
+    ones.
 
     Args:
-        filled: the partitions that have keys, in order.
-        last: the partition before which the attempt ends.
+        filled: the non-empty partitions, in order.
+        last: the exclusive end of the attempt's range of partitions.
     """
 
     def __init__(self, filled: list[int], last: int, *, is_divisible: bool = False) -> None:
@@ -35,7 +41,7 @@ class PartitionWindow:
         self._lock = threading.Lock()
 
     def __iter__(self) -> Iterator[int]:
-        """Yield the partitions that are kept, for a first or later pass."""
+        """Start a new pass, and iterate over the partitions that have not been released."""
         with self._lock:
             self._begun = 0
             self._start_s = time.monotonic()
@@ -50,17 +56,19 @@ class PartitionWindow:
 
     @property
     def left(self) -> int:
-        """How many partitions have not begun."""
+        """The number of partitions that have not been started."""
         return len(self._filled) - self._begun
 
     def give_back(self, now_s: float) -> Rest | None:
-        """Give back the partitions that have not begun, if the task proves long."""
+        """Release and return the unstarted partitions if the task is slow. Otherwise return
+        None."""
         with self._lock:
             spent_s = now_s - self._start_s
             if not (self.is_divisible and self._begun and self.left) or spent_s < JUDGED_AFTER_S:
                 return None
             each_s = spent_s / self._begun
-            # The time so far counts too, or many quick keys would hide a few slow ones after them.
+            # Include the finished partitions in the estimate. Otherwise many fast keys would hide a
+            # few slow keys that follow them.
             if each_s * len(self._filled) < SPLIT_REDUCE_S_MIN:
                 return None
             rest = Rest(self._filled[self._begun], self.last, 0, each_s, 0.0)

@@ -1,10 +1,11 @@
-"""The reduce loop: calls the user's reduce function for each key, and hands results to a writer.
+"""The reduce loop: calls the user's reduce function for each key, and passes results to a writer.
 
-A reduce task has some partitions, and reduces one after another. It reads the segments of each in
-the order of splits. So a key's values, and its first spelling (1 rather than 1.0), are those of the
-sequential run. ``mergers.py`` turns the segments into batches of keys with their values.
+A reduce task processes its partitions one after another, and reads each partition's segments in
+split order. So the order of a key's values, and the choice among equal keys (1 rather than 1.0),
+match a sequential run. ``mergers.py`` turns the segments into batches of keys with their values.
 
-Skipping bad keys and noting each key for a crash report are wrappers around the reduce function.
+Skipping bad keys and tracing keys for a crash report are implemented as wrappers around the reduce
+function.
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ from map_reduce.util.native import compiled
 from map_reduce.util.user_warnings import warn
 
 KEYS_AT_FIRST = 1 << 10
-"""Number of keys that are reduced before the first check of memory."""
+"""Number of keys that are reduced before the first memory check."""
 
 KEYS_AT_A_TIME_MAX = 1 << 14
-"""Maximum number of keys between two checks of memory."""
+"""Maximum number of keys between two memory checks."""
 
 PICKLED_SUMS_MIN = 1 << 10
-"""Minimum number of sums for a pickle of their own. Fewer join the results of other partitions."""
+"""Minimum number of totals that get a separate pickle. Fewer are buffered with other results."""
 
 _STOP_ITERATION = (
     "StopIteration: raised in reduce by next() at the end of an iterator; pass a default value to "
@@ -61,7 +62,7 @@ _STOP_ITERATION = (
 
 
 def _can_have_bad_keys(functions: LoadedFunctions, caution: Caution) -> bool:
-    """Whether to expect bad keys. The library's own functions are much faster without that."""
+    """Whether to prepare for skipping bad keys. Built-in reducers are much faster without that."""
     if caution is Caution.ALL or functions.has_steps:
         return True
     return not (
@@ -73,14 +74,14 @@ class ReducePhase:
     """The reduce phase of one attempt.
 
     Args:
-        folder: the folder for data that does not fit in memory.
-        note: notes each key for a crash report, if not None.
-        bad_records: decides which keys are skipped; None if none may be.
+        folder: the folder for spill files.
+        note: if given, traces each key for a crash report.
+        bad_records: decides which keys are skipped, or None if skipping is disabled.
 
     Attributes:
-        keys: how many keys were reduced or skipped.
-        values_in, bytes_in: the size of the segments so far.
-        spilled_bytes: how much was written to disk.
+        keys: the number of keys that have been reduced or skipped.
+        values_in, bytes_in: the number of values and bytes in the segments read so far.
+        spilled_bytes: the number of bytes spilled to disk.
     """
 
     def __init__(
@@ -106,14 +107,17 @@ class ReducePhase:
         self._group_keys = functions.group_keys
         self._has_watched_sums = False
         if bad_records is not None and not _can_have_bad_keys(functions, bad_records.caution):
-            bad_records = None  # if a key fails all the same, the attempt starts over
+            # If a key fails anyway, the attempt is restarted.
+            bad_records = None
         self._skips = bad_records is not None
         self._sizer = BatchSizer(gauge, KEYS_AT_FIRST, KEYS_AT_A_TIME_MAX)
         self._has_combiner = functions.combine is not None
-        self._has_only_ints = False  # in the current partition
+        # Whether the current partition is known to contain only ints.
+        self._has_only_ints = False
 
         self._function, self._end, _ = begin_task(functions.reduce)
-        # The shortcuts below bypass the wrappers, so they apply only if no key is noted or skipped.
+        # The fast paths below bypass the wrappers, so they apply only if keys are neither traced
+        # nor skipped.
         is_plain = note is None and bad_records is None
         text_format = get_text_format(functions.reduce)
         self._writes_lines = is_plain and compiled is not None and text_format == "lines"
@@ -146,10 +150,11 @@ class ReducePhase:
         )
 
     def add(self, segments: Iterable[tuple[SegmentHeader, Segment, str]]) -> None:
-        """Reduce one partition. Each segment comes with the name of its source, for messages.
+        """Reduce one partition. Each segment comes with the name of its source, for error messages.
 
         Raises:
-            UserCodeFailure: user code raised, or a key's hash differs between processes.
+            UserCodeFailure: user code raised an exception, or a key's hash differs between
+                processes.
             ConfigError: the hashes of all keys differ between processes.
         """
         bytes_before = self.bytes_in
@@ -162,7 +167,7 @@ class ReducePhase:
                     self._reduce_batch(batch, bytes_before)
 
     def end(self) -> None:
-        """Add the results that reduce gives after the last key. Raises UserCodeFailure."""
+        """Write the results that reduce emits after the last key. Raises UserCodeFailure."""
         for subject, text in () if self._group_keys is None else self._group_keys.check():
             warn(text, subject=subject)
         try:
@@ -192,7 +197,7 @@ class ReducePhase:
         self.spilled_bytes += size_bytes
 
     def _reduce_batch(self, batch: KeyBatch, bytes_before: int) -> None:
-        """Reduce some keys at a time, and write the results when there are many."""
+        """Reduce a batch in chunks of keys, and flush the results when many have accumulated."""
         total = len(batch.keys)
         partition_bytes = self.bytes_in - bytes_before
         if self._group_keys is not None:
@@ -207,7 +212,8 @@ class ReducePhase:
             end = min(total, start + self._sizer.size)
             keys = batch.keys[start:end]
             lists = batch.lists[start:end]
-            batch.lists[start:end] = [[]] * len(keys)  # frees the values once they are reduced
+            # Drop the batch's references, so that the values are freed as soon as they are reduced.
+            batch.lists[start:end] = [[]] * len(keys)
             self._reduce(keys, lists, bytes_at(start), bytes_at(end))
             del lists
             self.keys += len(keys)
@@ -221,8 +227,8 @@ class ReducePhase:
     def _reduce(
         self, keys: list[Any], lists: list[list[Any]], bytes_before: int, bytes_after: int
     ) -> None:
-        """Call reduce for these keys. Python's ``map`` is the loop."""
-        # The position of this iterator tells which key is being reduced. So progress reports and
+        """Call reduce for each of these keys, using the built-in ``map`` as the loop."""
+        # This iterator's position identifies the key that is being reduced, so progress reports and
         # errors need no counter in the loop.
         remaining = iter(keys)
         progress = BatchProgress(
@@ -244,7 +250,8 @@ class ReducePhase:
         except BaseException as error:
             index = progress.position()
             raise reduce_failure(keys[index], lists[index], "", error, self._step) from error
-        if count < len(keys):  # a StopIteration in reduce was taken for the end of the keys
+        # ``map`` mistook a StopIteration from reduce for the end of the keys.
+        if count < len(keys):
             raise reduce_failure(keys[count], None, _STOP_ITERATION, StopIteration())
         if self._note is not None:
             self._note("", -1, "", "")
@@ -252,7 +259,7 @@ class ReducePhase:
             self._keep(keys, lists, results)
 
     def _at_once(self, keys: list[Any], lists: list[list[Any]]) -> list[Any] | None:
-        """Return the results of all keys, if the reducer has a quicker way than a call for each."""
+        """Reduce all keys in one call if the reducer supports that. Otherwise return None."""
         function = self._function
         return function.reduce_at_once(keys, lists) if isinstance(function, Reducer) else None
 
@@ -261,7 +268,7 @@ class ReducePhase:
         return write_lines(keys, results, self.results)
 
     def _keep(self, keys: list[Any], lists: list[list[Any]], results: list[Any]) -> None:
-        """Hand results to the writer. Those that are iterators are read first."""
+        """Pass results to the writer, after converting any iterators among them to lists."""
         # There are many results but few types, so each type is checked once.
         if any(map(is_pickled_as_list, set(map(type, results)))):
             for index, (key, result) in enumerate(zip(keys, results, strict=True)):
@@ -289,7 +296,8 @@ class ReducePhase:
         self.results.settle()
 
     def _watch_first_sums(self, parts: Iterable[tuple[bytes, int]]) -> Iterator[tuple[bytes, int]]:
-        """Yield pickled sums. Only the task's first part is unpickled for ``GroupKeys``."""
+        """Yield pickled totals, and unpickle only the task's first part for the ``GroupKeys``
+        check."""
         for part in parts:
             if self._group_keys is not None and not self._has_watched_sums:
                 self._has_watched_sums = True

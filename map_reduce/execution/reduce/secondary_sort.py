@@ -1,4 +1,4 @@
-"""Sorts the values of each key before reduce gets them, in a job with ``sort_values``."""
+"""Sorts each key's values before they are passed to reduce, in a job with ``sort_values``."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from map_reduce.util.ordering import IncomparableError, Key, Ranked, choose_sort
 
 
 class SortingReduce:
-    """A reduce function that gets each key's values sorted by ``key``, or by themselves if it is
-    None. Equal values stay in the order of the sequential run."""
+    """Wraps a reduce function so that it receives each key's values in sorted order.
+
+    The values are sorted by ``key``, or directly if ``key`` is None. The sort is stable, so ties
+    keep the order of a sequential run.
+    """
 
     def __init__(
         self, reduce: Callable[[Any, list[Any]], Any], key: Callable[[Any], Any] | None
@@ -33,7 +36,7 @@ class SortingReduce:
         return self.reduce(key, values)  # type: ignore[arg-type]
 
     def _sort_on_disk(self, values: DiskValues) -> None:
-        """Sort values that do not fit in memory: parts are sorted and then merged."""
+        """Sort values that do not fit in memory, by sorting them in parts and merging the parts."""
         sort_key = self.key
         ranks: set[Key | None] = set()
 
@@ -44,7 +47,7 @@ class SortingReduce:
             return in_order(part, sort_key)
 
         def merged_by() -> Key | None:
-            """The fastest sort key that is right for all parts."""
+            """Return the fastest sort key that is valid for all parts."""
             ranked = next((candidate for candidate in (Ranked, rank) if candidate in ranks), None)
             if sort_key is None or ranked is None:
                 return sort_key or ranked

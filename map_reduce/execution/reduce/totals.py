@@ -14,13 +14,13 @@ _INT = frozenset((int,))
 
 
 class PartitionTotals:
-    """Adds up the sums of map tasks for the keys of one partition.
+    """Adds up the map tasks' partial sums for the keys of one partition.
 
     Args:
-        use_table: whether to use a table, as long as it accepts all keys.
+        use_table: whether to use the C extension's hash table, as long as it accepts all keys.
 
     Attributes:
-        table: the table with all sums, or None if they are in a dict.
+        table: the table with all totals, or None if they are in a dict.
     """
 
     def __init__(self, *, use_table: bool) -> None:
@@ -31,8 +31,11 @@ class PartitionTotals:
         return len(self._sums if self.table is None else self.table)
 
     def add(self, segment: Segment) -> Segment | None:
-        """Add a segment's values. Returns the rest of the segment if it has values that are not
-        ints, or several for a key, or if the table should not grow further."""
+        """Add a segment's values to the totals. Return None, or the rest that could not be added.
+
+        Adding stops if a value is not an int, if a key has several values, or if the table rejects
+        a pair and is too large to be converted to a dict.
+        """
         if self.table is not None:
             done = self.table.merge(segment.body)
             if done is None:
@@ -54,7 +57,7 @@ class PartitionTotals:
         return self._sums if self.table is None else table_to_dict(self.table)
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
-        """Take the sums out, as segments, each with its length in bytes."""
+        """Yield the totals as segments, each with its size in bytes. A table is emptied by this."""
         if self.table is not None:
             left = [*self.table.segments()]
             self.table.clear()
@@ -66,8 +69,10 @@ class PartitionTotals:
 
 
 def _add_to_dict(sums: dict[Any, int], segment: Segment) -> bool:
-    """Add a segment's values to the sums. Returns False and changes nothing if they are not ints,
-    or if a key has several."""
+    """Add a segment's values to the totals, and return whether that was possible.
+
+    Nothing is changed if a key is not plain, a value is not an int, or a key has several values.
+    """
     keys, counts, values = segment.lists
     if counts is not None or not are_plain(keys) or not _INT.issuperset(map(type, values)):
         return False
@@ -75,7 +80,8 @@ def _add_to_dict(sums: dict[Any, int], segment: Segment) -> bool:
         sums.update(zip(keys, values, strict=True))
         if len(sums) == len(keys):
             return True
-        sums.clear()  # some keys occur several times
+        # Some keys occur more than once, so the values have to be added one by one.
+        sums.clear()
     get = sums.get
     for key, value in zip(keys, values, strict=True):
         sums[key] = get(key, 0) + value

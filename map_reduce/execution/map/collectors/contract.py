@@ -1,12 +1,12 @@
-"""Defines what the map loop needs of a collector, which holds the pairs of a map task.
+"""Defines the interface between the map loop and a collector, which buffers a map task's pairs.
 
-A collector takes most pairs in compiled code, through ``add`` and ``add_from``. That code stops at
-the first pair that is not plain enough for it. The map loop checks such a pair, and passes it to
-``add_pair``.
+A collector receives most pairs in the C extension, through ``add`` and ``add_from``. These fast
+paths stop at the first pair that they cannot handle. The map loop validates that pair, and passes
+it to ``add_pair``.
 
-A collector that cannot hold a pair, or finds that another form would be faster, *converts itself*:
-it moves its pairs into another collector, and returns that one. The map loop always continues with
-the collector that it gets back.
+A collector *converts itself* if it cannot hold a pair, or if another representation would be
+faster: it moves its pairs into a new collector, and returns that. The map loop always continues
+with the returned collector.
 """
 
 from __future__ import annotations
@@ -25,54 +25,63 @@ AddIterator = Callable[[Iterator[Any]], int | tuple[Any, ...]]
 
 
 class Collector(Protocol):
-    """Holds the pairs of a map task, and keeps the values of each key in order."""
+    """Buffers the pairs of a map task, and preserves the order of each key's values."""
 
     @property
     def add(self) -> AddList:
-        """A function that adds one result of map. It returns None if that was a list and all its
-        pairs were added, and otherwise the number of pairs that were."""
+        """A function that adds the return value of one map call.
+
+        It returns None if the value was a list and all its pairs were added. Otherwise it returns
+        the number of pairs that were added.
+        """
 
     @property
     def add_from(self) -> AddIterator:
-        """A function that adds the pairs of an iterator, and returns their number. If it stops
-        early, it returns a tuple of the pairs that it has read but not added."""
+        """A function that adds the pairs from an iterator, and returns their number.
+
+        If it stops early, it instead returns a tuple of the pairs that it has consumed but not
+        added.
+        """
 
     def add_pair(self, key: Any, value: Any) -> Collector:
-        """Add a pair with any key and value.
+        """Add a pair with any key and value, and return the collector to continue with.
 
         Raises:
-            RestartNeeded: the pairs so far cannot be converted.
-            Exception: the key is unusable.
+            RestartNeeded: the pairs collected so far cannot be converted.
+            Exception: the key is invalid.
         """
 
     def optimize(self, new_pairs: int) -> Collector:
-        """Check the latest pairs, and combine or convert them if that pays.
+        """Validate the latest pairs, and combine or convert them if that is worthwhile.
 
         Args:
-            new_pairs: how many pairs have come since the last call, not counting those of ``add``.
+            new_pairs: the number of pairs added since the last call, excluding those added by
+                ``add``.
 
         Raises:
-            RestartNeeded: one of the keys is unusable.
-            UserCodeFailure: the combiner raised.
+            RestartNeeded: a key is invalid.
+            UserCodeFailure: the combiner raised an exception.
         """
 
     def spill(self) -> Collector:
-        """Free memory, by writing pairs to disk. Raises as :meth:`optimize`, or OSError."""
+        """Write pairs to disk to free memory. Raises OSError, or the errors of :meth:`optimize`."""
 
     def finish(self) -> EncodedSegments:
-        """Return all pairs, in memory and on disk. Raises as :meth:`spill`."""
+        """Return all pairs, including spilled ones, as segments. Raises the errors of
+        :meth:`spill`."""
 
 
 class CollectorContext(NamedTuple):
-    """What all collectors of one pass over a split share.
+    """The state that all collectors share during one pass over a split.
 
     Attributes:
         combine: the job's combiner, if it has one.
-        sorts: whether the job sorts by keys.
-        survives_combiner: whether values stay uncombined if the combiner raises for them.
-        may_skip_combiner: whether pairs are shuffled, and the combiner is that of a ready-made
-            reducer, which gives the same results without it.
-        written_bytes: if the collector passes its pairs on to a writer, returns their size so far.
+        sorts: whether the job sorts by key.
+        survives_combiner: whether to leave values uncombined if the combiner raises, instead of
+            failing.
+        may_skip_combiner: whether the pairs are shuffled and the combiner belongs to a built-in
+            reducer, whose results are the same without combining.
+        written_bytes: returns the number of bytes written so far, if the collector feeds a writer.
     """
 
     spiller: Spiller
@@ -85,18 +94,19 @@ class CollectorContext(NamedTuple):
 
 
 class RestartNeeded(Exception):
-    """The split has to be mapped again, with the general collector.
+    """Signals that the split must be mapped again with a more general collector.
 
-    There are two reasons. A value that is no int has come after ints were added up, and the ints
-    are needed one by one. Or a key has proved unusable, and its record has to be found.
+    There are two main causes. A value that is not an int appeared after ints had been summed, so
+    the individual ints are needed. Or a key turned out to be invalid, and its record must be
+    identified.
     """
 
 
 def refuse_list(pairs: Any) -> int:
-    """An ``add`` that leaves all pairs to ``add_from``."""
+    """Add no pairs. Used as ``add`` by collectors that leave all pairs to ``add_from``."""
     return 0
 
 
 def refuse_iterator(pairs: Iterator[Any]) -> tuple[Any, ...]:
-    """An ``add_from`` that leaves all pairs to ``add_pair``."""
+    """Add no pairs. Used as ``add_from`` by collectors that leave all pairs to ``add_pair``."""
     return ()

@@ -1,8 +1,9 @@
-"""The collector that puts off the combiner of a ready-made reducer until it pays.
+"""A collector that postpones a built-in reducer's combiner until combining is worthwhile.
 
-Combining a key's values takes as long as sending some dozens of numbers, and many tasks have fewer
-for each key. So pairs begin in a table, as in a job without a combiner. They move to the general
-collector, which combines them, if keys have many or large values, or if memory is short.
+Combining a key's values takes as long as sending a few dozen numbers, and many tasks have fewer
+values per key than that. So pairs start in a table, as in a job without a combiner. They move to
+the general collector, which combines them, if keys have many or large values, or if memory runs
+low.
 """
 
 from __future__ import annotations
@@ -22,18 +23,19 @@ from map_reduce.execution.shuffle.serialization import count_that_fits
 from map_reduce.execution.shuffle.tables import GroupTable
 
 UNCOMBINED_BYTES_MAX = 512
-"""Values are combined if the average key has more bytes of them."""
+"""Average size of a key's values above which the values are combined."""
 
 
 def new_combining_collector(context: CollectorContext) -> Collector:
-    """Return an empty collector of any values, for a job with a combiner."""
+    """Return an empty collector that accepts any values, for a job with a combiner."""
     if context.may_skip_combiner and not context.sorts:
         return DeferringCollector(context)
     return GroupCollector(context)
 
 
 class DeferringCollector(TableCollector):
-    """Collects pairs in a table, as long as combining them would take longer than sending them."""
+    """Collects pairs in a table, for as long as combining them would be slower than sending
+    them."""
 
     table: GroupTable
 
@@ -69,7 +71,7 @@ class DeferringCollector(TableCollector):
         return count_that_fits(values, 0, pairs, UNCOMBINED_BYTES_MAX * keys) < pairs
 
     def _to_groups(self) -> Collector:
-        """Convert to the general collector. Raises RestartNeeded if a key is unusable."""
+        """Convert to the general collector. Raises RestartNeeded if a key is invalid."""
         successor = GroupCollector(self._context)
         successor.groups.take(*self.table.segment().lists)
         self.table.clear()

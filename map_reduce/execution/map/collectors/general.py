@@ -1,13 +1,13 @@
 """The general collector: a dict with a list of values for each key.
 
-It accepts every usable key, finds an unusable one at once, and needs no compiled code. It is also
-the only collector that calls a combiner. That happens in *sweeps* over all keys, which are so rare
-that their cost does not matter.
+It accepts every valid key, detects an invalid key immediately, and works without the C extension.
+It is also the only collector that calls a combiner. It does so in *sweeps* over all keys, which are
+rare enough that their cost is negligible.
 
-If there are few keys, a ready-made combiner also takes the latest values much sooner, while they
-are still in the processor's cache. Its results are *set aside* until the next sweep, so that no
-value is combined again and again. A user's combiner is not called sooner: if it rounds, its results
-depend on how the values are divided.
+If there are few keys, a built-in combiner also runs between sweeps, while the latest values are
+still in the CPU cache. Its results are *set aside* until the next sweep, so that they are not
+combined repeatedly. A user's combiner never runs between sweeps, because if it rounds, its results
+depend on how the values are grouped.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from map_reduce.reducers.ready_made import Reducer, SeveralValues
 from map_reduce.util.native import compiled
 
 PAIRS_PER_SWEEP = 1 << 18
-"""How many pairs come between two sweeps of the combiner; more if there are many keys."""
+"""Minimum number of pairs between two combiner sweeps. The interval grows with the key count."""
 
 UNCOMBINED_VALUES_MAX = 16
-"""A sweep combines the values of a key if it has more than these."""
+"""A combiner sweep only combines the keys that have more than this many values."""
 
 EARLY_PAIRS_MIN, EARLY_PAIRS_PER_KEY = 1 << 11, 1 << 8
-"""How many pairs are worth combining between two sweeps, in all and for the average key."""
+"""Minimum number of pairs, in total and per key, that justifies combining between sweeps."""
 
 
 def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
@@ -54,7 +54,8 @@ def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
 
 
 class GroupCollector:
-    """Collects pairs in :class:`Groups`."""
+    """Collects pairs in :class:`Groups`, a dict of lists. It accepts any valid key and any
+    value."""
 
     def __init__(self, context: CollectorContext) -> None:
         self.groups = Groups()
@@ -62,20 +63,26 @@ class GroupCollector:
         self.add_from: AddIterator = refuse_iterator
         if compiled is not None:
             self.add_from = partial(compiled.append_from, self.groups)
-            if context.combine is None:  # sweeps need the number of pairs, which add leaves out
+            # ``add`` does not report the number of pairs, which a combiner needs to schedule its
+            # sweeps.
+            if context.combine is None:
                 self.add = partial(compiled.append_pairs, self.groups)
         self._context = context
         self._pairs_since_sweep = 0
-        self._left_by_sweep = 0  # unfinished values
-        self._combined_pairs = 0  # of those since the sweep
-        self._aside: list[tuple[list[Any], list[Any]]] = []  # a key's list, and its earlier values
+        # The number of values that the last sweep skipped because map could still mutate them.
+        self._left_by_sweep = 0
+        # The number of pairs since the last sweep that have been combined early.
+        self._combined_pairs = 0
+        # Each entry has a key's list of values, and the earlier values that were moved out of that
+        # list.
+        self._aside: list[tuple[list[Any], list[Any]]] = []
 
     def add_pair(self, key: Any, value: Any) -> Collector:
         self.groups[key].append(value)
         return self
 
     def extend(self, pairs: Pairs) -> None:
-        """Add all these pairs. Raises as :meth:`add_pair`."""
+        """Add several pairs. Raises the errors of :meth:`add_pair`."""
         groups = self.groups
         for key, value in zip(pairs.keys, pairs.values, strict=True):
             groups[key].append(value)
@@ -99,8 +106,10 @@ class GroupCollector:
         return self
 
     def spill(self) -> Collector:
-        """Write the groups to disk, unless combining frees enough memory. Values that map can still
-        change stay in memory if that is possible."""
+        """Write the groups to disk, unless combining frees enough memory.
+
+        Values that map can still mutate stay in memory if possible.
+        """
         spiller = self._context.spiller
         self._put_back()
         unfinished, can_stay = take_from_groups(self.groups)
@@ -121,9 +130,11 @@ class GroupCollector:
         return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
 
     def _combine_early(self) -> None:
-        """Combine the latest values and set the results aside, unless map can change a value."""
+        """Combine the latest values and set the results aside, unless map can still mutate a
+        value."""
         if can_change([*chain.from_iterable(self.groups.values())]):
-            self._combined_pairs = PAIRS_PER_SWEEP  # so there is no other try before the sweep
+            # Prevent another try before the next sweep.
+            self._combined_pairs = PAIRS_PER_SWEEP
             return
         self._combined_pairs = self._pairs_since_sweep
         self._combine(UNCOMBINED_VALUES_MAX)
@@ -140,7 +151,7 @@ class GroupCollector:
             values[:0] = earlier
 
     def _combine(self, length_max: int) -> None:
-        """Replace each list with more than ``length_max`` values by the combiner's result."""
+        """Replace each list of more than ``length_max`` values with the combiner's result."""
         combine = self._context.combine
         if combine is None:
             return
@@ -157,7 +168,7 @@ class GroupCollector:
 
 
 def _combiner_failure(key: Any, error: BaseException) -> UserCodeFailure:
-    """Describe an error of the combiner. Its values come from many records, so none is named."""
+    """Wrap a combiner's error. It names no record, because the values come from many records."""
     where = describe_key(key)
     location = RecordLocation("combine", -1, where, "")
     return UserCodeFailure(

@@ -1,4 +1,4 @@
-"""The collector of a task whose pairs are not shuffled, but are a part of its stage's output."""
+"""The collector for a map-only task, whose pairs go directly into its stage's output."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from map_reduce.util.native import compiled
 
 
 class PartCollector:
-    """Hands pairs to a writer, in their order, after each batch of records.
+    """Passes pairs to a writer in order, and flushes the writer after each batch of records.
 
     Args:
-        limit: how many pairs are needed at most; None: all.
-        on_full: called when there are that many.
+        limit: the maximum number of pairs that are needed, or None for all.
+        on_full: called when the limit is reached.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class PartCollector:
         return self._add_from(pairs)
 
     def _add_missing(self, pairs: Iterator[Any]) -> int:
-        """Take pairs one by one, so that no record is mapped after the last one that is needed."""
+        """Add pairs one by one up to the limit, so that no record is mapped unnecessarily."""
         added = 0
         while self._missing and (pair := next(pairs, None)) is not None:
             self.add_pair(*pair)

@@ -1,23 +1,23 @@
-"""Collectors that keep one int for each key, for jobs that add their values up.
+"""Collectors that keep a running int total per key, for jobs that sum their values.
 
-A job adds up if its combiner, or without one its reduce function, is ``reducers.sum``,
+A job qualifies if its combiner, or its reduce function if it has no combiner, is ``reducers.sum``,
 ``reducers.count`` or a user's ``return sum(values)`` (``shipping/functions.py``). Adding each value
-at once is faster than collecting lists, and needs far less memory::
+immediately is faster than building lists, and needs far less memory::
 
     SumTableCollector ──▶ SumDictCollector ──▶ GroupCollector
     plain keys, 64 bits   any key, any int     any value
 
-This is exact only for ints. Sums of floats depend on how they are grouped, and an object's own
-``__radd__`` can return anything. So the first other value ends the adding:
+This is exact only for ints. A sum of floats depends on how they are grouped, and an object's
+``__radd__`` can return anything. So summing stops at the first value that is not an int:
 
-- With a combiner, the sums so far are combined values, and the general collector goes on.
-- Without one, the job must give what ``sum`` gives for all values in their order. 1e16 + 1 + 1 is
-  another float than 1e16 + 2, so the ints are needed again, and the split is restarted. To make
-  that rare, :class:`SumProbe` keeps the first pairs as they are.
+- With a combiner, the totals so far count as combined values, and the general collector continues.
+- Without one, the result must equal ``sum`` over all values in order. As floats, 1e16 + 1 + 1
+  differs from 1e16 + 2, so the individual ints are needed, and the split is restarted. To make that
+  rare, :class:`SumProbe` keeps the first pairs unchanged.
 
-Without a combiner, other numbers can also come from other map tasks, and only a reduce task sees
-that. So the segments say that their ints were added up. If a reduce task finds other numbers beside
-them (``shuffle/sources.py``), these map tasks run again and do not add.
+Without a combiner, other numbers can also come from other map tasks, which only a reduce task can
+detect. So the segments are marked as containing totals. If a reduce task finds other numbers
+alongside such totals (``shuffle/sources.py``), the map tasks run again without summing.
 """
 
 from __future__ import annotations
@@ -42,23 +42,24 @@ from map_reduce.execution.shuffle.tables import KEYS_MOVED_MAX, SumTable, table_
 from map_reduce.util.native import compiled
 
 PROBED_PAIRS = 1 << 10
-"""How many pairs are kept as they are, before a job without a combiner begins to add."""
+"""Number of pairs that a job without a combiner inspects before it starts summing."""
 
 _INTS = frozenset((int, bool))
 
 
 def new_sum_collector(context: CollectorContext, *, counts: bool = False) -> Collector:
-    """Return an empty collector of sums. ``counts``: each pair counts 1, whatever its value."""
-    if context.sorts:  # a table can only be partitioned by hashes
+    """Return an empty summing collector. With ``counts``, every pair adds 1, whatever its value."""
+    # A table can only be partitioned by hash, but sorting needs key ranges.
+    if context.sorts:
         return SumDictCollector(context, {}, counts)
     return SumTableCollector(context, counts)
 
 
 class SumTableCollector:
-    """Adds up in a table of the compiled part.
+    """Sums the values of each key in a hash table from the C extension.
 
     Attributes:
-        table: the sums that are in memory.
+        table: the totals that are in memory.
     """
 
     def __init__(self, context: CollectorContext, counts: bool) -> None:
@@ -88,7 +89,7 @@ class SumTableCollector:
 
 
 class SumDictCollector:
-    """Adds up in a dict."""
+    """Sums the values of each key in a dict, which supports any key and ints of any size."""
 
     def __init__(self, context: CollectorContext, sums: dict[Any, int], counts: bool) -> None:
         assert compiled is not None
@@ -139,12 +140,12 @@ class SumDictCollector:
 
 
 class SumProbe:
-    """Keeps the first pairs of a job without a combiner, to see whether its values are ints.
+    """Buffers the first pairs of a job without a combiner, to check whether its values are ints.
 
-    Jobs with slow records have few pairs in a task, so they never map a record twice.
+    Tasks with slow records have few pairs, so they never have to map a record twice.
 
     Args:
-        new_other: returns the collector to continue with if there are other values.
+        new_other: creates the collector to continue with if some values are not ints.
     """
 
     def __init__(self, context: CollectorContext, new_other: Callable[[], Collector]) -> None:
@@ -185,7 +186,7 @@ class SumProbe:
 
 
 def _marked(segments: EncodedSegments, context: CollectorContext) -> EncodedSegments:
-    """Mark segments of sums if no combiner has asked for the adding."""
+    """Mark the segments as containing totals, unless the job's combiner called for the summing."""
     if context.combine is not None:
         return segments
     return ((partition, mark_as_sums(data)) for partition, data in segments)

@@ -1,15 +1,15 @@
-"""Collectors that keep all values without a Python list for each key, for jobs without a combiner.
+"""Collectors that keep all values without a Python list per key, for jobs without a combiner.
 
-If keys are mostly different, finding each in a dict that is too large for the processor's cache,
-and making a list for it, takes longer than everything else in a map task. The reduce task has to
-group the pairs anyway, and does so in parts that fit the cache::
+If most keys are distinct, a map task would spend most of its time on lookups in a dict that exceeds
+the CPU cache, and on creating a list per key. The reduce task has to group the pairs anyway, and
+does so in parts that fit in the CPU cache::
 
     TableCollector ───────────────────────────▶ ListCollector ──────────▶ GroupCollector
     GroupTable: plain keys that repeat          keys that can be sorted   any key
-    PackedPairs: plain keys, as bytes           and hardly repeat
+    PackedPairs: plain keys, as bytes           and rarely repeat
 
-Both accept any key at first, and check keys in ``optimize``. If one is unusable, the split is
-restarted to find its record.
+Both collectors accept any key at first, and validate keys in ``optimize``. If a key is invalid, the
+split is restarted to identify its record.
 """
 
 from __future__ import annotations
@@ -42,23 +42,23 @@ from map_reduce.execution.shuffle.values_in_use import can_change, has_repeated_
 from map_reduce.util.native import compiled
 
 PAIRS_AT_A_TIME = 1 << 10
-"""How many pairs of an iterator are read before they are added to a table."""
+"""Number of pairs that are read from an iterator before they are added to a table."""
 
 TABLE_SAMPLES = 4
-"""A GroupTable is judged when it has this many times ``SAMPLE`` keys."""
+"""Number of keys, in multiples of ``SAMPLE``, at which a GroupTable is checked for repetition."""
 
 LIST_CHECK_GROWTH, PACKED_CHECK_GROWTH = 4, 2
-"""After a check of how often keys repeat, the next comes at this many times the pairs."""
+"""Factors by which the number of pairs must grow before key repetition is checked again."""
 
 
 class TableCollector:
-    """Collects pairs in a table of the compiled part, or as bytes.
+    """Collects pairs in a hash table from the C extension, or serialized as bytes.
 
-    Turning a value into bytes copies it. So a pair with a list or dict that map still holds
-    *waits*, with all later pairs, until map has released it or has ended.
+    Serializing a value copies it. So a pair with a list or dict that map still references must
+    *wait*, together with all later pairs, until map releases the object or finishes.
 
     Attributes:
-        table: the pairs before the waiting ones.
+        table: the pairs that precede the waiting pairs.
     """
 
     def __init__(self, context: CollectorContext) -> None:
@@ -95,7 +95,8 @@ class TableCollector:
         if isinstance(table, GroupTable):
             if len(table) >= TABLE_SAMPLES * self._check_at:
                 self._continue_with(table.packed() or table)
-        elif not self._context.sorts:  # keys can begin to repeat, as the ids of many sensors do
+        elif not self._context.sorts:
+            # Keys can start to repeat late, for example if they are the ids of many sensors.
             self._continue_with(table.to_table() or table)
         elif table.are_better_grouped():
             return self._to_lists().to_groups()
@@ -121,7 +122,7 @@ class TableCollector:
         return self._context.spiller.segments(self.table)
 
     def _read(self, pairs: Iterator[Any]) -> int | tuple[Any, ...]:
-        """Append pairs to the waiting ones, up to the first that is no tuple of two."""
+        """Append pairs to the waiting list, and stop at the first that is not a 2-tuple."""
         assert compiled is not None
         keys: list[Any] = []
         values: list[Any] = []
@@ -131,14 +132,17 @@ class TableCollector:
             self._waiting += zip(keys, values, strict=True)
 
     def _add_waiting(self) -> bool:
-        """Add waiting pairs to the table. Returns False if it will never accept the next one."""
+        """Move waiting pairs to the table. Return False if the table can never accept the next
+        pair."""
         waiting = self._waiting
         table = self.table
-        del waiting[: table.add(waiting)]  # None means all
+        # ``add`` returns None if it has taken all pairs, and the slice then covers the whole list.
+        del waiting[: table.add(waiting)]
         return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
 
     def _continue_with(self, table: GroupTable | PackedPairs) -> None:
-        """Continue with this form of the pairs. A GroupTable stays until it is spilled."""
+        """Switch to this representation of the pairs. A GroupTable is then kept until it is
+        spilled."""
         self.table = table
         is_packed = isinstance(table, PackedPairs)
         self._check_at = PACKED_CHECK_GROWTH * len(table) if is_packed else sys.maxsize
@@ -163,7 +167,8 @@ class ListCollector:
         self._add_from = compiled.part_from
         self._context = context
         self._pairs = pairs
-        self._checked = 0  # how many of the first keys are known to be sortable
+        # The number of leading keys that are known to be sortable.
+        self._checked = 0
         self._check_at = SAMPLE
 
     @property
@@ -209,22 +214,23 @@ class ListCollector:
         return self._context.spiller.segments(self._pairs)
 
     def to_groups(self) -> Collector:
-        """Convert to the general collector. Raises RestartNeeded if a key is unusable."""
+        """Convert to the general collector. Raises RestartNeeded if a key is invalid."""
         return self.move_to(GroupCollector(self._context))
 
     def move_to(self, successor: GroupCollector) -> Collector:
-        """Add the pairs to that collector, and return it. Raises as :meth:`to_groups`."""
+        """Move the pairs to ``successor``, and return it. Raises RestartNeeded if a key is
+        invalid."""
         try:
             successor.extend(self._pairs)
         except MemoryError:
             raise
-        except Exception as error:  # a user's __hash__ or __eq__ can raise anything
+        except Exception as error:  # A user-defined __hash__ or __eq__ can raise anything.
             raise RestartNeeded from error
         self._pairs.clear()
         return successor
 
     def _sort(self) -> bool:
-        """Sort the pairs if the job sorts. Returns False if their keys cannot be compared."""
+        """Sort the pairs if the job sorts. Return False if their keys cannot be compared."""
         try:
             if self._context.sorts:
                 self._pairs.sort()
