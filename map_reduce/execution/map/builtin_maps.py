@@ -137,7 +137,8 @@ def choose_text_adder(function: Any, table: SumTable) -> Callable[[bytes], bool]
     That function returns False if it cannot handle the text.
     """
     assert compiled is not None
-    add_words, native_table = compiled.add_words, table.table
+    add_words = compiled.add_words
+    native_table = table.table
     if function is maps.words:
         return lambda data: add_words(native_table, data, False)
     if function is maps.lower_words:
@@ -168,15 +169,16 @@ class LinePrefilter:
             # Decode only to validate the text, including the lines that are not returned.
             data.decode()
         found: list[str] = []
-        left = count // RARE_LINE_RATIO + 1
+        hits_left = count // RARE_LINE_RATIO + 1
         assert compiled is not None
         find = compiled.find
         index = find(data, literal, 0)
         while index >= 0:
-            if not left:
+            if not hits_left:
+                # The literal is too common to be a useful filter, so stop searching for it.
                 self._literal = b""
                 return lines_of(data)
-            left -= 1
+            hits_left -= 1
             end = data.find(b"\n", index) + 1 or len(data)
             found += lines_of(data[data.rfind(b"\n", 0, index) + 1 : end])
             index = find(data, literal, end)

@@ -94,7 +94,8 @@ class SplitCursor:
             remainder = RemainingRecords(values)
             if not window.enter(part, remainder):
                 break
-            self.batch, keys = batch, self._keys(batch)
+            keys = self._keys(batch)
+            self.batch = batch
             self._values = values
             self._located = _NOT_LOCATED
             name = partial(describe_record, self._split, batch, without_reading=True)
@@ -104,13 +105,13 @@ class SplitCursor:
             )
             yield keys, values
             self._clear_note()
-            given_back, self.bytes_in = window.leave()
-            self.records += len(batch.values) - given_back
-            if len(batch.values) > given_back:
-                self._last = batch, len(batch.values) - given_back - 1
+            released, self.bytes_in = window.leave()
+            self.records += len(batch.values) - released
+            if len(batch.values) > released:
+                self._last = batch, len(batch.values) - released - 1
             if window.has_ended_early:
                 break
-            if length_hint(keys) > given_back:
+            if length_hint(keys) > released:
                 raise BatchEndedEarly
         window.close()
         self.batch = _NO_BATCH
@@ -156,7 +157,8 @@ class SplitCursor:
         """Return the current record, with its original key and its origin."""
         batch = self.batch
         index = self._index()
-        key, value = record_key(self._split, batch, index), without_place(batch.values[index])
+        key = record_key(self._split, batch, index)
+        value = without_place(batch.values[index])
         if type(value) is MapArguments:
             if value.key is not None or batch.unit == KEY_UNIT:
                 key = value.key

@@ -110,12 +110,12 @@ def _explain_bad_result(kind: str, name: str) -> str:
 
 def _explain_bad_key(key: Any, error: Exception) -> str:
     kind: type = type(key)
-    advice: dict[type, str] = {
+    hints: dict[type, str] = {
         list: "use a tuple",
         set: "use a frozenset",
         dict: "use tuple(sorted(d.items()))",
     }
-    instead = advice.get(kind, "use a str, a number or a tuple")
+    instead = hints.get(kind, "use a str, a number or a tuple")
     return (
         f"the key {format_value(key)}, of type {kind.__name__}, cannot be used for grouping: "
         f"{error}; {instead}"

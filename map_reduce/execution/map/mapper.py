@@ -179,12 +179,12 @@ class Mapper:
 
     def _choose_chunk_length(self) -> int:
         may_combine_early = self._is_ready_made and type(self._collector) is GroupCollector
-        most = self._chunk_sizer.size
-        return min(most, EARLY_PAIRS_MIN) if may_combine_early else most
+        pairs_max = self._chunk_sizer.size
+        return min(pairs_max, EARLY_PAIRS_MIN) if may_combine_early else pairs_max
 
-    def _add_chunk(self, pairs: Iterator[Any], most: int) -> int:
-        """Add up to ``most`` pairs. Returns their number, or ``most`` if they were not counted."""
-        chunk = islice(pairs, most)
+    def _add_chunk(self, pairs: Iterator[Any], limit: int) -> int:
+        """Add up to ``limit`` pairs. Return their number, or ``limit`` if they were not counted."""
+        chunk = islice(pairs, limit)
         collector = self._collector
         pair = NO_PAIR
         try:
@@ -201,7 +201,7 @@ class Mapper:
                 self._collector = collector
         except BaseException as error:
             raise self._failure(error, pair) from error
-        return 0 if pair is NO_PAIR else most
+        return 0 if pair is NO_PAIR else limit
 
     def _checkpoint(self, sizer: BatchSizer, done: int, new_pairs: int) -> None:
         """Let the collector optimize its pairs, and spill them if memory is low."""

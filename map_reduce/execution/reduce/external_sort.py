@@ -82,8 +82,8 @@ class SortedRuns:
             UserCodeFailure: a key or value can no longer be pickled.
             OSError: the file cannot be written.
         """
-        piece_pairs = max(1, pairs // (2 * FAN_IN))
-        self._piece_pairs = min(self._piece_pairs or piece_pairs, piece_pairs)
+        chunk_pairs = max(1, pairs // (2 * FAN_IN))
+        self._piece_pairs = min(self._piece_pairs or chunk_pairs, chunk_pairs)
         self._write(0, chunks)
 
     def settle(self) -> None:
@@ -132,20 +132,20 @@ class SortedRuns:
 class _RunReader:
     """Reads a sorted run, one chunk at a time."""
 
-    def __init__(self, pieces: Iterator[tuple[int, Segment]]) -> None:
+    def __init__(self, chunks: Iterator[tuple[int, Segment]]) -> None:
         self.keys: list[Any] = []
         self.values: list[Any] = []
-        self.index = 0  # the first pair that was not given out yet
-        self.read_bytes = 0  # since the last call of take_read()
-        self._pieces = pieces
+        self.index = 0  # index of the first unconsumed pair
+        self.read_bytes = 0  # bytes read since the last take_read_bytes()
+        self._chunks = chunks
 
     def load(self) -> bool:
-        """Load the next piece. Returns False at the end of the run."""
-        piece = next(self._pieces, None)
-        if piece is None:
+        """Load the next chunk. Return False at the end of the run."""
+        chunk = next(self._chunks, None)
+        if chunk is None:
             return False
         self.index = 0
-        read_bytes, segment = piece
+        read_bytes, segment = chunk
         keys, counts, self.values = segment.lists
         self.read_bytes += read_bytes
         self.keys = keys if counts is None else [*chain.from_iterable(map(repeat, keys, counts))]
@@ -168,10 +168,10 @@ class _RunReader:
 
 
 def _open_runs(runs: RunFile) -> list[_RunReader]:
-    def pieces(number: int) -> Iterator[tuple[int, Segment]]:
+    def read_chunks(number: int) -> Iterator[tuple[int, Segment]]:
         return ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
 
-    return [_RunReader(pieces(number)) for number in range(runs.runs)]
+    return [_RunReader(read_chunks(number)) for number in range(runs.runs)]
 
 
 def merge_runs(readers: list[_RunReader]) -> Iterator[tuple[Pairs, int]]:
@@ -265,21 +265,21 @@ def flatten_groups(
 
 
 def _rechunk(
-    chunks: Iterable[tuple[list[Any], list[Any]]], piece_pairs: int
+    chunks: Iterable[tuple[list[Any], list[Any]]], length: int
 ) -> Iterator[tuple[list[Any], list[Any]]]:
-    """The same pairs, ``piece_pairs`` at a time."""
+    """Regroup pairs into chunks of ``length`` pairs. The last chunk can be shorter."""
     keys: list[Any] = []
     values: list[Any] = []
     for chunk_keys, chunk_values in chunks:
-        if not keys and len(chunk_keys) > piece_pairs:
+        if not keys and len(chunk_keys) > length:
             keys, values = chunk_keys, chunk_values
         else:
             keys += chunk_keys
             values += chunk_values
-        if len(keys) >= piece_pairs:
-            full_length = len(keys) - len(keys) % piece_pairs
-            for first in range(0, full_length, piece_pairs):
-                yield keys[first : first + piece_pairs], values[first : first + piece_pairs]
+        if len(keys) >= length:
+            full_length = len(keys) - len(keys) % length
+            for first in range(0, full_length, length):
+                yield keys[first : first + length], values[first : first + length]
             keys, values = keys[full_length:], values[full_length:]
     if keys:
         yield keys, values

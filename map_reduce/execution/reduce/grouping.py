@@ -130,10 +130,11 @@ class GeneralMerger:
                 groups.take(*lists)
             except MapReduceError:
                 raise
-            except Exception as error:  # a user's __eq__ or __hash__, perhaps in C code
-                fault = to_key_failure(error, ReduceError)
+            except Exception as error:
+                # The error comes from a user-defined __eq__ or __hash__, possibly written in C.
+                failure = to_key_failure(error, ReduceError)
                 raise (
-                    fault or UserCodeFailure(ReduceError, "while grouping keys", original=error)
+                    failure or UserCodeFailure(ReduceError, "while grouping keys", original=error)
                 ) from error
             if self._context.is_memory_short(size_bytes):
                 self._overflow.make_room(groups)
@@ -169,14 +170,14 @@ class GeneralMerger:
         samples = overflow.samples_of_parts()
         for number in range(runs.partitions if runs.runs else 0):
             start = done_bytes / runs.bytes
-            share = runs.bytes_of(number) / runs.bytes
+            fraction = runs.bytes_of(number) / runs.bytes
             done_bytes += runs.bytes_of(number)
             segments = ((header.body_bytes, segment) for header, segment, _ in runs.decoded(number))
             part = PartOfPartition(overflow.level + 1, carried.get(number, {}), samples[number])
             for batch in self._merge_part(segments, self._context, part):
                 if isinstance(batch, KeyBatch):
-                    start_in_whole = start + share * batch.start
-                    end = start + share * batch.end
+                    start_in_whole = start + fraction * batch.start
+                    end = start + fraction * batch.end
                     batch = batch._replace(start=start_in_whole, end=end)
                 yield batch
 

@@ -41,10 +41,10 @@ def merge(
     """Yield the groups of a partition or part, using the first merger that can handle them."""
     fast_mergers = (merge_sums, merge_packed) if compiled is not None and not part.carried else ()
     for merger in fast_mergers:
-        refused = yield from merger(segments, context)
-        if refused is None:
+        rejected = yield from merger(segments, context)
+        if rejected is None:
             return
-        segments = refused
+        segments = rejected
     yield from GeneralMerger(context, part, merge).run(segments)
 
 

@@ -111,10 +111,10 @@ class PartitionOverflow:
             UserCodeFailure: a key or value can no longer be pickled.
             OSError: a file cannot be written.
         """
-        last = self.level == (RANGE_LEVELS_MAX if self._sorts else len(PRIMES))
-        if last or not self.has_runs:
-            self._move_values_to_disk(groups, all_keys=last or len(groups) <= FEW_KEYS)
-            if last:
+        is_last_level = self.level == (RANGE_LEVELS_MAX if self._sorts else len(PRIMES))
+        if is_last_level or not self.has_runs:
+            self._move_values_to_disk(groups, all_keys=is_last_level or len(groups) <= FEW_KEYS)
+            if is_last_level:
                 self._gauge.note_spilled()
                 return
             if self._gauge.has_room_again():

@@ -204,8 +204,8 @@ class ReducePhase:
             self._group_keys.add(batch.keys)
 
         def bytes_at(index: int) -> int:
-            share = batch.start + (batch.end - batch.start) * index / total
-            return bytes_before + round(share * partition_bytes)
+            fraction = batch.start + (batch.end - batch.start) * index / total
+            return bytes_before + round(fraction * partition_bytes)
 
         start = 0
         while start < total:

@@ -59,11 +59,12 @@ class PartitionTotals:
     def segments(self) -> Iterator[tuple[int, Segment]]:
         """Yield the totals as segments, each with its size in bytes. A table is emptied by this."""
         if self.table is not None:
-            left = [*self.table.segments()]
+            remaining = [*self.table.segments()]
             self.table.clear()
-            left.reverse()
-            while left:  # and free each
-                yield left.pop()
+            # Pop each segment, so that it is freed as soon as the consumer is done with it.
+            remaining.reverse()
+            while remaining:
+                yield remaining.pop()
         elif self._sums:
             yield 0, Segment(list(self._sums), None, list(self._sums.values()))
 

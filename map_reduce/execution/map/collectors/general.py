@@ -97,7 +97,8 @@ class GroupCollector:
             if can_combine_early(self._context, self._pairs_since_sweep, len(self.groups)):
                 self._set_aside()
             self.extend(unfinished)
-            self._pairs_since_sweep, self._left_by_sweep = 0, len(unfinished)
+            self._pairs_since_sweep = 0
+            self._left_by_sweep = len(unfinished)
             self._combined_pairs = 0
         elif can_combine_early(
             self._context, self._pairs_since_sweep - self._combined_pairs, len(self.groups)

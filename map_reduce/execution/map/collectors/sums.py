@@ -64,7 +64,8 @@ class SumTableCollector:
 
     def __init__(self, context: CollectorContext, counts: bool) -> None:
         self.table = SumTable(counts=counts)
-        self.add, self.add_from = self.table.add, self.table.add_from
+        self.add = self.table.add
+        self.add_from = self.table.add_from
         self._context = context
         self._counts = counts
 
@@ -93,7 +94,9 @@ class SumDictCollector:
 
     def __init__(self, context: CollectorContext, sums: dict[Any, int], counts: bool) -> None:
         assert compiled is not None
-        add_pairs, add_from, each = compiled.add_pairs, compiled.add_from, 1 if counts else None
+        add_pairs = compiled.add_pairs
+        add_from = compiled.add_from
+        each = 1 if counts else None
         self.add = (lambda pairs: add_pairs(sums, pairs, 1)) if counts else partial(add_pairs, sums)
         self.add_from = lambda pairs: add_from(sums, pairs, each)
         self._context = context
