@@ -1,18 +1,18 @@
-"""Chooses the collector that holds the pairs of a map task.
+"""Collectors, which buffer the pairs of a map task, and the choice of the fastest one.
 
-This package runs in worker processes. Start with ``contract.py``.
+This package runs in worker processes. Start with ``contract.py``, which defines their interface.
 
-``contract.py`` defines what a collector does. All collectors give the same results; they differ in
-speed, and in the keys and values that they accept:
+All collectors produce the same results. They differ in speed, and in the keys and values that they
+accept:
 
 =================== ================ =========================================================
 module              holds            for
 =================== ================ =========================================================
-``general.py``      lists by key     every job; the only one without the C extension
-``sums.py``         an int by key    jobs that add up ints
+``general.py``      lists by key     any job; the fallback without the C extension
+``sums.py``         an int by key    jobs that sum ints
 ``ungrouped.py``    pairs            other jobs without a combiner
 ``deferred.py``     values by key    built-in reducers, until combining pays off
-``part.py``         one batch        stages of a pipeline that shuffle nothing
+``part.py``         one batch        map-only stages of a pipeline
 =================== ================ =========================================================
 """
 
@@ -54,6 +54,6 @@ def choose_collector(
 
 
 def may_add_up(functions: LoadedFunctions, work: MapWork | WholeWork) -> bool:
-    """Return whether a task may add ints up. It may not if it runs again because it did."""
+    """Return whether a task may sum ints early. A rerun to recover the individual ints may not."""
     must_keep_ints = isinstance(work, MapWork) and work.again and functions.combine is None
     return adds_up(functions) and not must_keep_ints
