@@ -154,8 +154,7 @@ class LinePrefilter:
         self._literal = required_literal(pattern)
 
     def lines(self, data: bytes, count: int) -> list[str]:
-        """Return the lines that contain the pattern's literal if it is rare, and otherwise all
-        lines.
+        """Return the lines that contain the pattern's literal, or all lines if it is common.
 
         ``count`` is the number of lines in ``data``.
 

@@ -76,8 +76,7 @@ class ColumnGrouper:
         return groups.held_bytes() >= self._bytes_max
 
     def take_pairs(self, collector: Collector) -> Iterator[tuple[Any, Any]]:
-        """Remove all rows, and return them as pairs. Exhaust the iterator before adding more
-        rows."""
+        """Remove all rows and return them as pairs. Exhaust the iterator before adding rows."""
         return chain.from_iterable(self._take_parts(collector))
 
     def _take_parts(self, collector: Collector) -> Iterator[Iterator[tuple[Any, Any]]]:
@@ -97,8 +96,7 @@ class ColumnGrouper:
         return zip(*self._groups.rows(keys, start, ROWS_AT_A_TIME), strict=True)
 
     def _can_condense(self, keys: list[Any]) -> bool:
-        """Whether keys repeat often enough to condense their values, and no two groups have equal
-        keys.
+        """Whether keys repeat often enough for condensing, and no two groups have equal keys.
 
         Equal keys such as 1 and 1.0 are grouped separately, so condensing would reorder their
         values.

@@ -7,8 +7,7 @@ from typing import Any
 
 
 class CountingMap:
-    """Wraps a map function to replace every value with 1, so that summing the values counts
-    them."""
+    """Wraps a map function to replace each value with 1, so that a sum counts the values."""
 
     def __init__(self, map: Callable[[Any, Any], Any]) -> None:
         self.map = map

@@ -76,8 +76,7 @@ class SplitCursor:
         self._located = _NOT_LOCATED
 
     def read(self, sizer: BatchSizer) -> Iterator[tuple[Iterator[Any], Iterator[Any]]]:
-        """Yield the arguments of map for each batch, as an iterator of keys and an iterator of
-        values.
+        """Yield the arguments of map for each batch, as iterators of keys and of values.
 
         Args:
             sizer: determines the maximum number of records per batch.
@@ -123,8 +122,7 @@ class SplitCursor:
             self._note("", -1, "", "")
 
     def _keys(self, batch: Batch) -> Iterator[Any]:
-        """Return the batch's keys plus a sentinel. An unconsumed sentinel reveals an early loop
-        exit."""
+        """Return the batch's keys plus a sentinel, which stays unread if the loop exits early."""
         # The map function is not called for scanned rows.
         if type(batch.values) is ScannedRows:
             return iter(())
@@ -190,8 +188,7 @@ class SplitCursor:
         original: BaseException | None = None,
         detail: str = "",
     ) -> UserCodeFailure:
-        """Return a failure for the current record. ``detail`` is appended to the record's
-        location."""
+        """Return a failure for the current record, with ``detail`` after its location."""
         return self._failure(UserCodeFailure(kind, detail, headline, original), self.step, None)
 
     def step_failure(self, failed: StepFailure) -> UserCodeFailure:

@@ -219,8 +219,7 @@ class Mapper:
         self._tracker.origin = self._cursor.origin
 
     def _failure(self, error: BaseException, pair: Any = NO_PAIR) -> Exception:
-        """Return the exception that aborts the pass, given that ``error`` was raised after
-        ``pair``.
+        """Return the exception that aborts the pass. ``error`` was raised after ``pair``.
 
         Raises:
             RestartNeeded: an earlier record has an invalid key, and must be reported instead.

@@ -81,8 +81,7 @@ def take_from_groups(groups: Groups) -> UnfinishedPairs:
 
 
 def take_from_pairs(pairs: Pairs) -> UnfinishedPairs:
-    """Remove and return the pairs with unfinished values, and all later pairs with the same
-    keys."""
+    """Remove and return the pairs with unfinished values, and later pairs with their keys."""
     taken = Pairs()
     total = len(pairs)
     in_use = objects_in_use(pairs.values) if can_change(pairs.values) else {}
@@ -114,8 +113,7 @@ class ChangeDetector:
         self._checksums: list[int | None] = []
 
     def watch(self, values: Iterable[Any]) -> None:
-        """Start watching the objects in ``values`` that user code references, and drop released
-        ones.
+        """Watch the objects in ``values`` that user code references, and forget released ones.
 
         Raises:
             UserCodeFailure: see :meth:`check`.

@@ -45,8 +45,7 @@ class MapOutputWriter:
         self._file.write(data)
 
     def finish(self) -> Path | None:
-        """Close the file and return its path, or None if the output is in memory. Raises
-        OSError."""
+        """Close the file and return its path, or None for in-memory output. Raises OSError."""
         if self._file is None:
             return None
         self._file.close()

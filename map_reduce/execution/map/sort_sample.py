@@ -96,8 +96,7 @@ def sample_bounds(
 
 
 class _TimeIsOver(BaseException):
-    """Interrupts user code at the time limit. As a BaseException, it escapes ``except
-    Exception``."""
+    """Interrupts user code at the time limit. ``except Exception`` does not catch it."""
 
 
 class _TimeLimit:

@@ -124,8 +124,7 @@ class MapPhase:
         return self._map(collector, self._functions.map, context)
 
     def _can_count_text(self) -> bool:
-        """Whether the text fast path (pass 1) applies. It reads chunks, so it cannot trace
-        records."""
+        """Whether the text fast path (pass 1) applies. It cannot trace single records."""
         work = self._work
         functions = self._functions
         is_part = isinstance(work, MapWork) and (work.first > 0 or work.last is not None)

@@ -21,8 +21,7 @@ from map_reduce.util.user_warnings import warn
 def allow_none(
     call: Callable[[Any], Any], operation: Any, stages: Sequence[plan.PlannedStage]
 ) -> Callable[[Any], Any]:
-    """Wrap ``call`` to return [] instead of None, if the operation's function never has a
-    result."""
+    """Wrap ``call`` to return [] if the operation's function only ever returns None."""
 
     def call_for_items(batch: Any) -> Any:
         results = call(batch)

@@ -51,8 +51,7 @@ def make_digester(columns: plan.ItemKey) -> Callable[[Any], str]:
 def make_marker(
     operation: plan.DigestItems | plan.NumberOccurrences, locate: Callable[[], RecordPlace]
 ) -> fusion.ItemFunction:
-    """Return the item function for a ``dedupe`` operation that needs the current record's
-    location."""
+    """Return the function for a ``dedupe`` operation that needs the record's location."""
     if isinstance(operation, plan.DigestItems):
         digest = make_digester(operation.columns)
         return lambda item: (digest(item), locate(), item)

@@ -360,8 +360,7 @@ def _is_frame(results: Any) -> bool:
 
 
 def _keep_in_arrow(results: Any, label: StepLabel, item: Any) -> Any:
-    """Return a function's result as ``ArrowRows``, or None unless it is an Arrow-compatible
-    frame."""
+    """Return a function's result as ``ArrowRows``, or None if it is not a suitable frame."""
     try:
         if not _is_frame(results):
             return None
@@ -435,8 +434,7 @@ def _count_finished(items: list[Any]) -> int:
 
 
 def iterate_results(results: Any) -> Iterator[Any]:
-    """Return an iterator over a function's results. Raises TypeError if they are not a
-    collection."""
+    """Return an iterator over a function's results. Raises TypeError for a single item."""
     if _is_frame(results):
         from map_reduce.readers.frames import DataFrameRows
 
@@ -471,8 +469,7 @@ def iterate_results(results: Any) -> Iterator[Any]:
 
 
 def in_batches(function: ItemFunction, size: int, label: StepLabel, rest: ItemChain) -> ItemChain:
-    """Prepend a step that calls the function for every ``size`` items, and passes on its
-    results."""
+    """Prepend a step that passes lists of ``size`` items to the function, and emits results."""
     held: list[Any] = []
 
     def fill(items: Iterable[Any]) -> Iterator[list[Any]]:
@@ -497,8 +494,7 @@ def over_batches(
     label: StepLabel,
     rest: ItemChain,
 ) -> ItemChain:
-    """Prepend a step that calls the function for each batch from ``fill``, and for the
-    remainder."""
+    """Prepend a step that calls the function for each batch from ``fill``, and a final one."""
     expanded = expand(function, label, rest)
     fill = running_as(label, fill)
     batcher = Batcher(size, get_held, run := partial(_without_origin, expanded.one))
@@ -513,8 +509,7 @@ def over_batches(
 
 
 def leading_to(rest: ItemChain) -> ItemChain:
-    """Return a terminal chain that outputs items for ``rest``, and frames if ``rest`` takes
-    them."""
+    """Return a terminal chain that emits items for ``rest``, or frames if it accepts them."""
     return ItemChain(iter, frame=None if rest.frame is None else lambda rows: (rows,))
 
 

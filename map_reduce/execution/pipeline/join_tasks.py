@@ -106,8 +106,10 @@ class BroadcastJoin:
 
 
 class ShuffledJoin:
-    """Per-worker state of a shuffle join, from both sides' samples. ``keys`` are the user's
-    keys."""
+    """The per-worker state of a shuffle join, which is derived from both sides' key samples.
+
+    ``keys`` has the left and the right key, as the user specified them.
+    """
 
     def __init__(
         self, output: plan.JoinGroups, keys: Sequence[Any], samples: Mapping[int, Path]

@@ -31,8 +31,7 @@ def key_function(key: ItemKey) -> KeyFunction:
 
 
 def as_written(key: Any) -> Any:
-    """Return a key as the user specified it, without the wrappers for seeding and sort
-    direction."""
+    """Return a key as the user specified it, without wrappers for seeding or direction."""
     while isinstance(key, PlanFunction) and hasattr(key, "key"):
         key = key.key
     return key

@@ -204,8 +204,7 @@ def _explain(failed: StepFailure) -> UserCodeFailure:
 
 
 def resume(steps: ItemChain, rest: ItemChain) -> ItemChain:
-    """Return the next stage's chain, which sends deferred items to ``steps``, others to
-    ``rest``."""
+    """Return a chain that sends deferred items to ``steps``, and all others to ``rest``."""
 
     def run(kind: type, items: Iterable[Any]) -> Iterator[Any]:
         return steps.many(map(itemgetter(0), items)) if kind is Deferred else rest.many(items)

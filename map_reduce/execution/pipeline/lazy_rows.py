@@ -53,8 +53,7 @@ class RowNarrower:
         self._has_narrowed = False
 
     def narrow(self, items: Any, passed: int) -> bool:
-        """Restrict lazy rows to the filter's columns if worthwhile, and return whether that
-        happened.
+        """Restrict lazy rows to the filter's columns if worthwhile. Return True if so.
 
         Args:
             passed: the number of earlier rows that had to be fully decoded.

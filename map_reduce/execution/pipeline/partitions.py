@@ -59,8 +59,7 @@ Partition = tuple[str, str]
 
 
 class PartitionFile(msgspec.Struct, frozen=True, array_like=True):
-    """Index entry for a file in a task's output. ``part`` has its metadata, but not its
-    contents."""
+    """Index entry for a file in a task's output. ``part`` has only the file's metadata."""
 
     folder: str
     size_bytes: int

@@ -76,8 +76,7 @@ class FlatMapItems(ItemOperation, frozen=True):
 
 
 class ApplyReadyMade(ItemOperation, frozen=True):
-    """Replaces each item with the pairs that a built-in map (:mod:`map_reduce.maps`) emits for
-    it."""
+    """Replaces each item with the pairs from a built-in map (:mod:`map_reduce.maps`)."""
 
     ready_made: Callable[[Any, Any], Any]
 
@@ -92,8 +91,7 @@ class MapBatches(ItemOperation, frozen=True):
 
 
 class MapFrames(MapBatches, frozen=True):
-    """A batch operation whose function is an :class:`OnFrames`, and so accepts rows in Arrow
-    format.
+    """A batch operation whose function is an :class:`OnFrames`, which accepts Arrow rows.
 
     Attributes:
         reads_batches: whether each incoming item is a table's record batch, which holds many rows.
@@ -237,8 +235,7 @@ class CallOnce(CallPlaced, frozen=True):
 
 
 class DigestItems(ItemOperation, frozen=True):
-    """Turns each item into (digest, origin, item). If ``columns`` is set, only they are
-    digested."""
+    """Turns each item into (digest, origin, item). The digest covers only ``columns``, if set."""
 
     columns: ItemKey = None
 
@@ -368,8 +365,7 @@ class JoinOperation(ItemOperation, frozen=True):
 
 
 class KeyForJoin(JoinOperation, frozen=True):
-    """Turns each item into a (key, item) pair, and drops items that cannot be in the join's
-    result."""
+    """Turns each item into a (key, item) pair, unless it cannot be in the join's result."""
 
     key: ItemKey
 
@@ -435,8 +431,7 @@ class Feed(msgspec.Struct, frozen=True):
 
 
 class StageOutput(msgspec.Struct, frozen=True, kw_only=True):
-    """Base class for what a stage does with its items. ``label`` identifies the responsible
-    step."""
+    """Base class for what a stage does with its items. ``label`` identifies the step."""
 
     label: StepLabel = UNLABELLED
 
@@ -622,8 +617,7 @@ class PlannedStage(msgspec.Struct, frozen=True):
         return any(isinstance(operation, RecutBatches) for operation in self.operations)
 
     def for_nodes(self) -> Stage:
-        """Return the description of this stage that the job's master needs, without any
-        functions."""
+        """Return a description of the stage for the job's master, without any functions."""
         output = self.output
         samples: tuple[int, ...] = ()
         if isinstance(output, SortGroups | JoinGroups):
@@ -673,8 +667,10 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     stages: tuple[PlannedStage, ...]
 
     def label_stages(self, not_broadcast: Container[int] = ()) -> dict[int, int]:
-        """Return the stage numbers that users see. See
-        :func:`~map_reduce.messages.stages.label_stages`."""
+        """Return the stage numbers that users see.
+
+        See :func:`~map_reduce.messages.stages.label_stages`.
+        """
         inputs = ([feed.input for feed in stage.feeds] for stage in self.stages)
         return label_stages(inputs, not_broadcast)
 

@@ -33,8 +33,7 @@ class WaitingRows:
         return self._first_rows[-1]
 
     def add(self, values: list[Any]) -> None:
-        """Append values, omitting the None placeholders after a frame
-        (``files.pairs_of_frame``)."""
+        """Append values, omitting the None placeholders from ``files.pairs_of_frame``."""
         rows: list[Any] = []
         for value in values:
             if type(value) is ArrowRows:

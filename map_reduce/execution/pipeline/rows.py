@@ -43,8 +43,7 @@ class SelectColumns(NewColumns, frozen=True, dict=True):
 
 
 class AssignColumns(NewColumns, frozen=True, dict=True):
-    """Adds or replaces the named columns of a row. Each source sees the columns assigned before
-    it."""
+    """Adds or replaces columns of a row. Each source sees the columns assigned before it."""
 
     def __call__(self, row: Any) -> dict[str, Any]:
         if type(row) is not dict and not isinstance(row, Mapping):
@@ -108,8 +107,7 @@ class GroupAsRow(PlanFunction, frozen=True):
 
 
 class DirectedKey(PlanFunction, frozen=True, dict=True):
-    """Computes a sort key whose components sort in descending order if ``turned`` is true for
-    them."""
+    """Computes a sort key. The components whose ``turned`` flag is set sort descending."""
 
     key: ItemKey
     turned: tuple[bool, ...]

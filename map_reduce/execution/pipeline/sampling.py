@@ -25,8 +25,7 @@ def make_sampler(sample: SampleItems, locate: Callable[[], RecordPlace]) -> Call
     ordinal = 0
 
     def find_place() -> str:
-        """Compute the current item's seed path. Plans stored by earlier releases do not attach
-        one."""
+        """Compute the item's seed path, which plans from earlier releases do not attach."""
         nonlocal last_record, ordinal
         path, _, number = record = locate()
         ordinal = ordinal + 1 if record == last_record else 0

@@ -94,8 +94,7 @@ class _Border:
             yield item
 
     def _skip_or_raise(self, failed: BaseException, items_lost: int) -> None:
-        """Skip the current item and roll back its counter updates, or raise if it cannot be
-        skipped."""
+        """Skip the current item and roll back its counter updates. Raise if it is not skipped."""
         skipper = self._skipper
         if not skipper.skip(failed, items_lost):
             raise failed

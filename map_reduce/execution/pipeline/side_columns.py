@@ -59,8 +59,7 @@ class RowSamplingWriter(SamplingWriter):
         super().flush()
 
     def sample(self) -> OutputPart:
-        """Return the sample. From its ``columns``, the master sees which samples it must not
-        drop."""
+        """Return the sample. Its ``columns`` tell the master which samples it must keep."""
         part = super().sample()
         names = sorted(map(ascii, self._blank))
         if len(names) > PART_COLUMNS_MAX:

@@ -116,8 +116,7 @@ def _is_ordered_scalar(kind: Any) -> bool:
 
 
 def number_ties(position: Callable[[], int], reverse: bool) -> Callable[[Any], Any]:
-    """Return a function that sets the position of a (key, item) pair's key, if the key is
-    wrapped."""
+    """Return a function that sets the position in each (key, item) pair's wrapped key."""
 
     def numbered(pair: Any) -> Any:
         if type(pair[0]) is not PositionedKey:

@@ -84,8 +84,7 @@ class StepMap:
             self.steps[label.number] = step
 
     def _follow(self, last: set[int], parts: Iterable[_Part]) -> set[int]:
-        """Record which parts continue a step of the ``last`` parts, and return the new last
-        parts."""
+        """Record which parts continue a step from ``last``, and return the new last parts."""
         for number in (part.label.number for part in parts):
             if (step := self.steps[number]).kind != "other":
                 if same := {earlier for earlier in last if self.steps[earlier] == step}:
@@ -106,8 +105,7 @@ class StepMap:
                 self.exits[part.label.number].add(step)
 
     def begun_by(self, part: _Part) -> set[StepFigures]:
-        """Return a set with the part's step if items enter the step at this part, or an empty
-        set."""
+        """Return ``{step}`` if items enter the part's step at this part, or an empty set."""
         step = self.steps[part.label.number]
         return set() if step.kind == "other" or part.label.number in self._continuing else {step}
 
@@ -163,8 +161,7 @@ class StepMeter:
         self.forget_counts()
 
     def forget_counts(self) -> None:
-        """Discard the counts since :meth:`keep_counts`, because those records are processed
-        again."""
+        """Discard the counts since :meth:`keep_counts`, because those records run again."""
         for count in self._running:
             count.items_out = 0
         # Each pass of a map task builds a new chain, with new counts.
@@ -172,15 +169,13 @@ class StepMeter:
             self._running.clear()
 
     def sample(self, frames: Iterable[FrameType], is_reading: bool, elapsed_s: float) -> None:
-        """Attribute ``elapsed_s`` to the step that is running in ``frames``, listed innermost
-        first."""
+        """Attribute ``elapsed_s`` to the step running in ``frames`` (innermost first)."""
         label = find_running_label(frames)
         step = None if label is None else self._map.steps.get(label)
         self._seconds[step or (self._reader if is_reading else self._rest)] += elapsed_s
 
     def has_moved(self, timeout_s: float) -> bool:
-        """Whether a call has started since the last check, and no generator has exceeded the
-        timeout."""
+        """Whether a call has started since the last check, and no generator has timed out."""
         # Copy the set, because the main thread modifies it.
         counts = tuple(self._running)
         moved = [count for count in counts if count.has_moved]

@@ -56,8 +56,7 @@ class MergeContext(NamedTuple):
     count_spill: Callable[[int], None]
 
     def is_memory_short(self, new_bytes: int) -> bool:
-        """Return whether memory is low after reading a segment, even once the results are
-        flushed."""
+        """Whether memory is low after reading a segment, even after flushing the results."""
         if not self.gauge.is_over_after(new_bytes):
             return False
         if self.results.is_empty:

@@ -64,8 +64,7 @@ class SortedRuns:
         return sum(runs.runs for runs in self._generations)
 
     def take(self, keys: list[Any]) -> bool:
-        """Check that these sorted keys are comparable with the other runs, and if so record the
-        range."""
+        """Register a new run's sorted keys. Return False if incomparable with earlier runs."""
         ends = [*self._ends, keys[0], keys[-1]]
         try:
             fit = are_totally_ordered(ends) and bool(sorted(ends))

@@ -96,8 +96,7 @@ class GeneralMerger:
             self._context.count_spill(overflow.bytes)
 
     def _sort_pairs(self, segments: Segments) -> tuple[Pairs | None, Segments]:
-        """Collect pairs without grouping them, as long as their keys are sortable and rarely
-        repeat.
+        """Collect pairs without grouping, as long as their keys are sortable and rarely repeat.
 
         On success, return the sorted pairs that are still in memory, and the exhausted segments.
         Otherwise return None, and the segments that have to be grouped.
@@ -121,8 +120,7 @@ class GeneralMerger:
         return None, drain(taken)
 
     def _group(self, segments: Segments) -> Groups:
-        """Group the segments by key, spilling as needed. Return the groups that remain in
-        memory."""
+        """Group the segments by key, spilling as needed. Return the groups still in memory."""
         groups = Groups()
         for size_bytes, segment in segments:
             lists = segment.lists
@@ -182,8 +180,7 @@ class GeneralMerger:
                 yield batch
 
     def _take_by_range(self, groups: Groups) -> dict[int, Mapping[Any, Any]]:
-        """If the parts are key ranges, remove all groups, and return them indexed by part
-        number."""
+        """If the parts are key ranges, remove all groups and return them by part number."""
         ranges = self._overflow.ranges
         if ranges is None:
             return {}

@@ -84,8 +84,7 @@ class ResultWriter:
         return not self.keys
 
     def settle(self) -> None:
-        """Flush the buffer if it has enough results for a part. Raises the errors of
-        :meth:`flush`."""
+        """Flush the buffer if it has enough results for a part. Raises like :meth:`flush`."""
         if len(self.keys) >= PART_RECORDS_MAX:
             self.flush()
 
@@ -194,8 +193,7 @@ def _explain_unpicklable(keys: list[Any], values: list[Any], error: Exception) -
 
 
 class TextWriter(ResultWriter):
-    """A ResultWriter for text files. Each value is a key's formatted text
-    (``writers/formats.py``)."""
+    """A ResultWriter whose values are each key's formatted text (``writers/formats.py``)."""
 
     EMPTY_OUTPUT = b""
 
@@ -208,8 +206,7 @@ class TextWriter(ResultWriter):
         self._keys_of_texts = 0
 
     def add(self, keys: int, text: bytes | bytearray) -> None:
-        """Buffer the formatted text for ``keys`` results. It is written after the text in
-        ``values``."""
+        """Buffer the text of ``keys`` results, to be written after the text in ``values``."""
         self._texts.append(text)
         self._keys_of_texts += keys
 

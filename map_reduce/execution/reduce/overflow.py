@@ -150,22 +150,19 @@ class PartitionOverflow:
             self._keys_per_run = max(1, self._keys_per_run // 2)
 
     def _choose_ranges(self) -> RangePartitioner:
-        """Return the parts' key ranges. They are chosen on the first call, from the sample so
-        far."""
+        """Return the parts' key ranges, which the first call chooses from the sample."""
         if self.ranges is None:
             self.ranges = RangePartitioner.cut(sorted_keys(self._sample), PARTS)
         return self.ranges
 
     def samples_of_parts(self) -> list[list[Any]]:
-        """Return each part's sampled keys. Raises UserCodeFailure if two keys cannot be
-        compared."""
+        """Return each part's sampled keys. Raises UserCodeFailure for incomparable keys."""
         if self.ranges is None:
             return [[] for _ in range(PARTS)]
         return self.ranges.partition_keys(self._sample)
 
     def _sort_for_merging(self, groups: Groups) -> list[Any]:
-        """Return the sorted keys if they can form a sorted run. Otherwise stop merging, and return
-        []."""
+        """Return the sorted keys if they can form a run. Otherwise stop merging and return []."""
         if self.merging is None or not groups:
             return []
         keys = list(groups)
@@ -240,8 +237,7 @@ class PartitionOverflow:
                 by_form[form] = moved.get(id(values), values)
 
     def close(self) -> None:
-        """Delete the run files. The values file is deleted later, once its values are no longer
-        used."""
+        """Delete the run files. The values file is deleted once it is no longer in use."""
         self.runs.close()
         if self.merging is not None:
             self.merging.close()

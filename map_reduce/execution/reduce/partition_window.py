@@ -60,8 +60,7 @@ class PartitionWindow:
         return len(self._filled) - self._begun
 
     def give_back(self, now_s: float) -> Rest | None:
-        """Release and return the unstarted partitions if the task is slow. Otherwise return
-        None."""
+        """Release and return the unstarted partitions if the task is slow, or return None."""
         with self._lock:
             spent_s = now_s - self._start_s
             if not (self.is_divisible and self._begun and self.left) or spent_s < JUDGED_AFTER_S:

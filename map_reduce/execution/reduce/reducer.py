@@ -296,8 +296,7 @@ class ReducePhase:
         self.results.settle()
 
     def _watch_first_sums(self, parts: Iterable[tuple[bytes, int]]) -> Iterator[tuple[bytes, int]]:
-        """Yield pickled totals, and unpickle only the task's first part for the ``GroupKeys``
-        check."""
+        """Yield pickled totals. Only the task's first part is unpickled, for ``GroupKeys``."""
         for part in parts:
             if self._group_keys is not None and not self._has_watched_sums:
                 self._has_watched_sums = True

@@ -67,8 +67,7 @@ class Collector(Protocol):
         """Write pairs to disk to free memory. Raises OSError, or the errors of :meth:`optimize`."""
 
     def finish(self) -> EncodedSegments:
-        """Return all pairs, including spilled ones, as segments. Raises the errors of
-        :meth:`spill`."""
+        """Return all pairs as segments, including spilled ones. Raises like :meth:`spill`."""
 
 
 class CollectorContext(NamedTuple):

@@ -34,8 +34,7 @@ def new_combining_collector(context: CollectorContext) -> Collector:
 
 
 class DeferringCollector(TableCollector):
-    """Collects pairs in a table, for as long as combining them would be slower than sending
-    them."""
+    """Collects pairs in a table, as long as sending them is faster than combining them."""
 
     table: GroupTable
 

@@ -54,8 +54,7 @@ def can_combine_early(context: CollectorContext, pairs: int, keys: int) -> bool:
 
 
 class GroupCollector:
-    """Collects pairs in :class:`Groups`, a dict of lists. It accepts any valid key and any
-    value."""
+    """Collects pairs with any valid keys and any values in :class:`Groups`, a dict of lists."""
 
     def __init__(self, context: CollectorContext) -> None:
         self.groups = Groups()
@@ -131,8 +130,7 @@ class GroupCollector:
         return self._context.spiller.segments(self.groups, plain=not self.groups.irregular)
 
     def _combine_early(self) -> None:
-        """Combine the latest values and set the results aside, unless map can still mutate a
-        value."""
+        """Combine the latest values and set the results aside, unless map can mutate them."""
         if can_change([*chain.from_iterable(self.groups.values())]):
             # Prevent another try before the next sweep.
             self._combined_pairs = PAIRS_PER_SWEEP

@@ -132,8 +132,7 @@ class TableCollector:
             self._waiting += zip(keys, values, strict=True)
 
     def _add_waiting(self) -> bool:
-        """Move waiting pairs to the table. Return False if the table can never accept the next
-        pair."""
+        """Move waiting pairs to the table. Return False if it will never accept the next one."""
         waiting = self._waiting
         table = self.table
         # ``add`` returns None if it has taken all pairs, and the slice then covers the whole list.
@@ -141,8 +140,7 @@ class TableCollector:
         return not waiting or (isinstance(table, PackedPairs) and table.is_waiting())
 
     def _continue_with(self, table: GroupTable | PackedPairs) -> None:
-        """Switch to this representation of the pairs. A GroupTable is then kept until it is
-        spilled."""
+        """Switch to another representation. A GroupTable is then kept until it is spilled."""
         self.table = table
         is_packed = isinstance(table, PackedPairs)
         self._check_at = PACKED_CHECK_GROWTH * len(table) if is_packed else sys.maxsize
@@ -218,8 +216,7 @@ class ListCollector:
         return self.move_to(GroupCollector(self._context))
 
     def move_to(self, successor: GroupCollector) -> Collector:
-        """Move the pairs to ``successor``, and return it. Raises RestartNeeded if a key is
-        invalid."""
+        """Move the pairs to ``successor`` and return it. Raises RestartNeeded for a bad key."""
         try:
             successor.extend(self._pairs)
         except MemoryError:
