@@ -1,19 +1,19 @@
-"""Plans the transfers that make a replica group hold the same blocks in an arc.
+"""Plans the transfers that give all members of a replica group the same blocks in an arc.
 
-The owner of the arc makes the plan::
+The owner of the arc builds the plan::
 
-    predecessor        owner      2nd      3rd          it asks each of the others for the
-    ────●─────────────────●────────●────────●─────▶     difference, fetches all that it lacks, and
-         (    its arc     ]                              sends each one the blocks still missing
+    predecessor        owner      2nd      3rd          The owner compares the arc with each of
+    ────●─────────────────●────────●────────●─────▶     the others, fetches the blocks that it is
+         (    its arc     ]                             missing, and sends them theirs.
 
-A block that several members lack is fetched once and sent once to each: no byte moves needlessly.
-An intermediate block moves only if too few members have it, and only until enough do.
+A block that several members are missing is fetched once and sent once to each, so no data is
+transferred needlessly. An intermediate block is copied only until it has enough copies.
 
-**Two members find their differences by digests.** The asker sends an arc and its digest there. The
-other member answers that its own is equal; or lists its blocks, if they are few; or cuts the arc
-into parts and returns the digest of each, and the asker continues with the parts that differ. If
-one of n blocks differs, that takes about log(n) / log(256) requests; if one side has nothing, about
-one for each hundred blocks.
+**Members compare their blocks by digests.** The requester sends an arc and its digest for that arc.
+The peer replies that its own digest is equal, or lists its blocks if there are few. Otherwise the
+peer splits the arc and returns a digest for each part, and the requester recurses into the parts
+that differ. Finding one differing block among n takes about log(n) / log(256) requests. If one side
+is empty, the comparison takes about one request per hundred blocks.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ from map_reduce.messages.identifiers import (
 )
 
 LISTED_MAX = 256
-"""Blocks listed in one answer: about 30 kB."""
+"""Maximum number of blocks to list in one response, which then has about 30 kB."""
 
 PARTS_MAX = 256
 
 ASKS_MAX = 100_000
-"""Requests of one comparison: enough for about 10 million blocks."""
+"""Maximum number of requests per arc comparison. This is enough for about 10 million blocks."""
 
 
 class PlannedFetch(NamedTuple):
-    """A block to get from the first of ``sources`` that has it."""
+    """A block to fetch from the first member of ``sources`` that has it."""
 
     ref: BlockRef
     sources: tuple[Member, ...]
@@ -73,20 +73,20 @@ class PlannedSend(NamedTuple):
 
 
 def plan_sends(ref: BlockRef, lacking: Sequence[Member], count: int) -> list[PlannedSend]:
-    """Plan ``count`` more copies of a block, on the first members of ``lacking`` that take it."""
+    """Plan ``count`` more copies of a block, on the first members of ``lacking`` to accept it."""
     return [PlannedSend(ref, peer, tuple(lacking[count:])) for peer in lacking[: max(0, count)]]
 
 
 class ArcPlan(NamedTuple):
-    """The steps to take, in this order.
+    """The steps that synchronise the blocks in one arc across its replica group.
 
     Attributes:
-        tell: members that hold blocks of jobs that were deleted here.
-        fetches: the blocks that the owner lacks.
-        sends: the blocks that others lack and the owner has or will fetch.
-        problems: why members could not be asked; empty means that the plan is complete.
-        inquiries: for members that are not offered some intermediate blocks, one of each job. Such
-            a member can be the only one that knows of the job's deletion.
+        tell: members to notify, because they hold blocks of jobs that this node has deleted.
+        fetches: the blocks that the owner is missing.
+        sends: the blocks that other members are missing, and that the owner has or will fetch.
+        problems: errors from members that could not be queried. If empty, the plan is complete.
+        inquiries: for each member that is not offered some intermediate blocks, one such block per
+            job to ask about. That member might be the only one that knows of the job's deletion.
     """
 
     tell: tuple[tuple[Member, EndedJob], ...]
@@ -105,7 +105,7 @@ def plan_arc(
     *,
     replicas: int,
 ) -> Procedure[ArcPlan]:
-    """The plan for the arc (predecessor, me]. Members that do not answer are left out."""
+    """Plan the repair of the arc (predecessor, me], skipping members that do not respond."""
     arc = Arc(predecessor.identifier, me.identifier)
     differences: dict[Member, ArcDifference] = {}
     problems = []
@@ -132,7 +132,8 @@ def _plan(
             ended = deletions.of(ref.name)
             if ended is not None:
                 notices[peer, ended] = None
-            elif wanted.setdefault(ref.name, ref) == ref:  # of two different puts, the first
+            # If peers have different data under the same name, the first version seen wins.
+            elif wanted.setdefault(ref.name, ref) == ref:
                 sources.setdefault(ref, []).append(peer)
     sends = []
     for peer, (only_here, only_there) in differences.items():
@@ -144,8 +145,10 @@ def _plan(
 
 
 def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
-    """Leave out the transfers that would give an intermediate block more than ``wanted`` copies.
-    ``peers``: how many other members have answered."""
+    """Remove the transfers that would give an intermediate block more than ``wanted`` copies.
+
+    ``peers`` is the number of other members that responded.
+    """
     fetches = tuple(
         fetch
         for fetch in plan.fetches
@@ -172,10 +175,11 @@ def _limit_intermediate(plan: ArcPlan, peers: int, wanted: int) -> ArcPlan:
 
 
 class ArcDifference(NamedTuple):
-    """Blocks that only one of two members holds.
+    """The blocks in an arc that only one of two members holds.
 
-    A name under which both hold different bytes is in neither list. The copies come from different
-    puts, and repair cannot choose; readers know by the digest which one they want.
+    If both members hold different data under the same name, that name appears in neither list. Such
+    copies come from different writes, and repair cannot choose between them. Readers identify the
+    right copy by its digest.
     """
 
     only_here: tuple[BlockRef, ...]
@@ -183,7 +187,7 @@ class ArcDifference(NamedTuple):
 
 
 def answer_comparison(inventory: Inventory, message: CompareArc) -> Message:
-    """A member's immediate answer to CompareArc."""
+    """Respond to CompareArc with a match, a list of blocks, or the digests of smaller arcs."""
     arc = Arc.read(message.after, message.upto)
     if arc is None:
         return No("an identifier must have 20 bytes")
@@ -197,12 +201,12 @@ def answer_comparison(inventory: Inventory, message: CompareArc) -> Message:
 
 
 def compare_arc(peer: Member, arc: Arc, inventory: Inventory) -> Procedure[ArcDifference]:
-    """The differences between the peer's blocks in the arc and this inventory.
+    """Compare a peer's blocks in an arc with the local inventory, and return the differences.
 
     Raises:
-        Unreachable: the peer does not answer.
-        Refused: the peer refuses; for example, because it is leaving.
-        ProtocolError: the peer's answers make no sense.
+        Unreachable: the peer does not respond.
+        Refused: the peer rejects the request, for example because it is leaving.
+        ProtocolError: the peer's responses are invalid.
     """
     local: list[BlockRef] = []
     remote: list[BlockRef] = []

@@ -1,7 +1,8 @@
-"""Builds a script's blocks on a node from their parts (``upload_plan.py``).
+"""Assembles a script's blocks on a node from their uploaded parts (``upload_plan.py``).
 
-The handler only starts the steps, and the script repeats its request until they have ended. The
-transport holds the repeated request (``scheduling/master/long_poll.py``), so no handler waits.
+The handler only starts the build in the background, and the script polls until the build has
+finished. The transport holds the repeated request open (``scheduling/master/long_poll.py``), so no
+handler blocks.
 """
 
 from __future__ import annotations
@@ -29,16 +30,17 @@ log = logging.getLogger("map_reduce.blocks.building")
 BuildSteps = Generator[Ask | UseDisk, Any, T]
 
 ORDERS_MAX = 1000
-"""The latest orders are remembered. A script that was killed never asks for its outcome."""
+"""Maximum number of build requests to remember. A killed script never collects its outcomes."""
 
 
 class BlockBuilder:
-    """Answers :class:`BuildBlocks`. Safe to use from many threads.
+    """Handles :class:`BuildBlocks` requests by assembling blocks from their parts. Thread-safe.
 
     Args:
-        is_member: whether a node is in the ring. A script cannot make this node call any other.
-        start: runs steps in the background.
-        on_end: called with the name of an order that has its outcome.
+        is_member: returns whether a node is in the ring. This check prevents a script from making
+            this node connect to arbitrary addresses.
+        start: runs a procedure in the background.
+        on_end: called with the name of a build request once its outcome is available.
     """
 
     def __init__(
@@ -69,7 +71,8 @@ class BlockBuilder:
             self._outcomes[order.name] = None
             while len(self._outcomes) > ORDERS_MAX:
                 del self._outcomes[next(iter(self._outcomes))]
-        if is_new:  # without the lock, which the steps take at their end
+        # Start the build outside the lock, because the build acquires the lock when it finishes.
+        if is_new:
             self._start(self._build_all(order))
         return StillBuilding(self._progress)
 
@@ -114,21 +117,23 @@ class BlockBuilder:
     def _translate(self, effect: TransferEffect) -> BuildSteps[object]:
         if isinstance(effect, StorePiece):
             return (yield from self._put_piece(effect.ref, effect.offset, effect.data))
-        return (yield effect) if isinstance(effect, Ask) else None  # users need not be throttled
+        # Ignore Throttle effects, because transfers on behalf of users are not rate limited.
+        return (yield effect) if isinstance(effect, Ask) else None
 
     def _put_piece(self, ref: BlockRef, offset: int, data: bytes) -> BuildSteps[bool]:
         self._progress += 1
         return self._writer.put_piece(ref, offset, data)
 
     def _link(self, part: BlockRef, ref: BlockRef, store: BlockStore) -> bool:
-        """Let the block share the file of its only part. Returns whether that was possible."""
+        """Store a single-part block as a hard link to its part, and return whether that worked."""
         if (path := self._parts.path_of(part.name)) is None or store.ref_of(ref.name):
             return False
         link = path.with_name(f"{os.urandom(8).hex()}{PART_SUFFIX}")
         try:
             os.link(path, link)
             store.adopt_file(ref, link)
-        except OSError:  # some file systems have no links
+        except OSError:
+            # Some file systems do not support hard links.
             return False
         finally:
             discard_file(link)

@@ -1,9 +1,10 @@
-"""Moves many blocks between a client and the nodes in one round trip.
+"""Transfers many blocks between a client and the nodes in a single round trip.
 
-A client can be far away, so it does not wait for each reply, as a node does (``transfer.py``). Each
-node gets one *series* of requests with the pieces of all its blocks, and all nodes get theirs at
-the same time. A block is acknowledged by the same rule: all members of its group were tried, and a
-majority has it. Large data takes this way to only one node (``upload_plan.py``).
+A client can have high latency, so unlike a node (``transfer.py``), it does not wait for each reply.
+Each node receives one pipelined *series* of requests with the chunks of all its blocks, and all
+nodes are served concurrently. The rule for acknowledging a block is the same: every member of its
+group has been tried, and a majority has stored it. Large data is sent this way to only one node
+(``upload_plan.py``).
 """
 
 from __future__ import annotations
@@ -34,15 +35,18 @@ from map_reduce.messages.identifiers import PIECE_BYTES, Member, digest_of
 log = logging.getLogger("map_reduce.blocks.client_transfer")
 
 BULK_TIMEOUT_S = 10.0
-"""Timeout for one piece of 1 MiB."""
+"""Timeout for transferring one chunk of 1 MiB."""
 
 SERIES_BYTES_MAX = 32 << 20
-"""The pieces that are in memory at a time."""
+"""Maximum total size of the chunks that an upload holds in memory at a time."""
 
 
 class OutgoingBlock(NamedTuple):
-    """A block with its replica group. ``load`` returns the piece with an offset and a length.
-    The ``holders`` have confirmed it already."""
+    """A block to upload, together with its replica group.
+
+    ``load(offset, length)`` returns a chunk of the block. ``holders`` are the nodes that have
+    already confirmed a copy.
+    """
 
     ref: BlockRef
     load: Callable[[int, int], bytes]
@@ -51,11 +55,11 @@ class OutgoingBlock(NamedTuple):
 
 
 class Upload:
-    """One try at storing some blocks.
+    """A client's single attempt to store a set of blocks on their replica groups.
 
     Args:
-        is_retry: serve one node at a time, and wait for the silent ones too. Nodes that share a
-            slow network can miss deadlines that each would meet alone.
+        is_retry: if true, send to one node at a time, and also wait for unresponsive nodes. Nodes
+            that share a slow network can miss deadlines that each of them would meet alone.
     """
 
     def __init__(self, peers: Peers, blocks: Sequence[OutgoingBlock], *, is_retry: bool) -> None:
@@ -74,8 +78,10 @@ class Upload:
         self._is_abandoned = False
 
     def begin(self, preferred: Member) -> Member | None:
-        """Send a job's specification to one node after another, until one keeps it and so begins
-        the job. Return that node."""
+        """Send a job's specification to one node after another until one stores it.
+
+        Storing the specification starts the job. Return that node, or None if every node failed.
+        """
 
         def rank(member: Member) -> tuple[bool, bool]:
             return self._peers.is_silent(member.address), member != preferred
@@ -87,7 +93,8 @@ class Upload:
         return None
 
     def finish(self) -> dict[BlockRef, Unreachable]:
-        """Send all other copies, and return the error of each block that is not acknowledged."""
+        """Send the remaining copies, and return an error for each block that is not
+        acknowledged."""
         self._send(self._members)
         errors = {}
         for ref, _, group, _ in self._blocks:
@@ -105,7 +112,8 @@ class Upload:
         try:
             for series in self._load_series(begins):
                 map_at_once(partial(self._send_series, series), members, self._threads_max)
-        except BaseException:  # after Ctrl-C, the other threads send no more
+        except BaseException:
+            # Stop the other threads from sending more data, for example after Ctrl-C.
             self._is_abandoned = True
             raise
 
@@ -130,7 +138,9 @@ class Upload:
         if not pieces or member in self._problems:
             return
         try:
-            if member in self._needless:  # it gets the bytes only if it answers at once
+            # This unresponsive node is not needed for a majority, so send it data only if it
+            # responds to a ping.
+            if member in self._needless:
                 self._peers.request(member.address, Ping(), Pong)
             replies = self._peers.send_series(member.address, pieces, self._goes_on, BULK_TIMEOUT_S)
             for piece, reply in zip(pieces, replies, strict=False):
@@ -146,7 +156,7 @@ class Upload:
 
 
 def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef, bytes]:
-    """Ask one node for each block, and return those that have come undamaged."""
+    """Request each block from its given node, and return the blocks that were received intact."""
     requests: dict[Member, list[GetPiece]] = defaultdict(list)
     for ref, member in sources.items():
         requests[member] += (GetPiece(ref.name, at, PIECE_BYTES) for at in _piece_offsets(ref))
@@ -169,5 +179,5 @@ def download(peers: Peers, sources: Mapping[BlockRef, Member]) -> dict[BlockRef,
 
 
 def _piece_offsets(ref: BlockRef) -> range:
-    """An empty block has one piece."""
+    """Return the offsets of a block's chunks. An empty block has one chunk."""
     return range(0, ref.size_bytes or 1, PIECE_BYTES)

@@ -1,7 +1,7 @@
-"""Remembers over a restart which jobs a node has deleted.
+"""Persists the list of jobs that a node has deleted, so that it survives restarts.
 
-Each job is a line of a file. The line is written and synchronised before the node confirms the
-deletion. Reading skips an incomplete last line, and entries that have expired.
+Each job is one line in a file. The line is written and synced before the node confirms the
+deletion. When the file is read, an incomplete last line and expired entries are skipped.
 """
 
 from __future__ import annotations
@@ -25,27 +25,28 @@ FILE_NAME = "ended-jobs.jsonl"
 
 
 class EndedJobs(Protocol):
-    """Stores the jobs that a node has deleted, over restarts. Safe to use from many threads."""
+    """Interface for a persistent, thread-safe log of the jobs that a node has deleted."""
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
-        """The jobs from before this start, and how many seconds ago each was noted."""
+        """Return the jobs logged before this start, each with the age of its entry in seconds."""
 
     def add(self, job: EndedJob) -> None:
-        """Return once the job is stored for the next start. Raises OSError."""
+        """Durably record a deleted job. Raises OSError if the write fails."""
 
 
 class _Entry(msgspec.Struct, frozen=True):
-    """One line of the file."""
+    """One line of the deletion log: a deleted job, and when it was recorded."""
 
-    at_s: float  # seconds since 1970
+    at_s: float  # Unix time
     job: EndedJob
 
 
 class DiskEndedJobs:
-    """Keeps :class:`EndedJobs` in a file of a data folder, which is created if missing.
+    """An :class:`EndedJobs` log in a file in the data folder. A missing folder is created.
 
     Args:
-        wall_s: seconds since 1970. If the clock was set back, entries from the future count as new.
+        wall_s: returns the Unix time. If the clock was set back, entries that appear to be from the
+            future are treated as new.
 
     Raises:
         ConfigError: the folder cannot be created, read or written.
@@ -82,13 +83,15 @@ class DiskEndedJobs:
             try:
                 line = json_decoder(_Entry).decode(text)
             except (msgspec.MsgspecError, UnicodeDecodeError):
-                continue  # torn or damaged: this deletion is forgotten
+                # The line is torn or corrupt, so this deletion is forgotten.
+                continue
             if line.at_s >= oldest_s:
                 lines.append(line)
         return lines
 
     def _rewrite(self) -> None:
-        """Write the file without old or torn lines, so that the next entry begins a line."""
+        """Rewrite the log without expired or torn lines, so that the next entry starts a new
+        line."""
         new = self._path.with_suffix(".new")
         new.write_bytes(b"".join(map(_encode_line, self._lines)))
         sync_path(new)

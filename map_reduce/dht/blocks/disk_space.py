@@ -1,13 +1,13 @@
-"""Decides by the free space of its disks whether a node accepts new data.
+"""Decides whether a node accepts new data, based on the free space on its disks.
 
 There are two thresholds::
 
     free space  ├─── plenty ───┤── nearly full: a warning ──┤─ full: no new blocks or tasks ─┤ 0
                                warn                         keep
 
-The space that is kept free is for records, which are small and must not fail, and for running
-work. A full disk takes data again once a quarter more than this is free, so that the state does
-not change with every file.
+The reserve below ``keep`` is for running work, and for records, which are small and must not fail.
+A full disk accepts data again only once 25% more than the reserve is free, so that its state does
+not flip with every file.
 """
 
 from __future__ import annotations
@@ -22,28 +22,33 @@ from map_reduce.system.files import disk_bytes
 from map_reduce.util.hints import describe_full_disk, format_mib
 
 KEEP_SHARE_MAX = 0.1
-"""At most this part of a small disk is kept free."""
+"""Maximum fraction of a disk to keep in reserve. This limit matters only on small disks."""
 
 WARN_SHARE = 0.05
 
 WARN_BYTES_MAX = 2 << 30
-"""A warning appears if less than this part of the disk is free, or less than this many bytes on a
-large one, and always below twice the space that is kept free."""
+"""Upper limit for the free space below which a disk is reported as nearly full.
+
+The threshold is ``WARN_SHARE`` of the disk, capped at this value, but at least twice the reserve.
+"""
 
 RESUME_FACTOR = 1.25
-"""A full disk accepts data again once the space that is kept free is there this many times."""
+"""Multiple of the reserved space that must be free before a full disk accepts data again."""
 
 
 class DiskSpace(NamedTuple):
-    """The space of one file system."""
+    """The total and free space of a file system."""
 
     total_bytes: int
     free_bytes: int
 
 
 def measure(folder: Path) -> DiskSpace:
-    """The space of the folder's disk. Raises OSError, also if nothing can be written there: a disk
-    becomes read-only after an error, and a folder vanishes with its mount."""
+    """Return the total and free space of the disk that contains a folder.
+
+    Raises OSError if the folder cannot be measured or is not writable. A disk can become read-only
+    after an error, and a folder disappears when its disk is unmounted.
+    """
     space = DiskSpace(*disk_bytes(folder))
     if not os.access(folder, os.W_OK):
         raise OSError(errno.EROFS, "it is read-only")
@@ -51,11 +56,11 @@ def measure(folder: Path) -> DiskSpace:
 
 
 class DiskSpaceMonitor:
-    """Watches the free space on the disks of some folders. Safe to use from many threads.
+    """Monitors the free space on the disks that contain the given folders. Thread-safe.
 
     Args:
-        keep_mb: MiB that are kept free.
-        measure: returns the space of a folder's disk.
+        keep_mb: the space to keep in reserve, in MiB.
+        measure: returns the total and free space of a folder's disk.
         restore: recreates temporary folders that were deleted. It is called before each decision.
     """
 
@@ -72,10 +77,10 @@ class DiskSpaceMonitor:
         self._measure = measure
         self._full: frozenset[Path] = frozenset()
         self.make_room: Callable[[], None] = lambda: None
-        """Deletes dispensable data if room is short. It is called before each decision."""
+        """Callback that deletes expendable data if space is low. It runs before each decision."""
 
     def refusal(self, more_bytes: int = 0) -> str:
-        """Return why new data of this size is refused, or "" if it is accepted."""
+        """Return the reason for rejecting new data of this size, or "" if it is accepted."""
         try:
             self._restore()
         except OSError as error:
@@ -111,27 +116,28 @@ class DiskSpaceMonitor:
         return ""
 
     def spare_bytes(self) -> int:
-        """How much can be written before a disk is nearly full."""
+        """Return how many bytes can be written before any of the disks is nearly full."""
         return min(self._spare(self._disk(folder)) for folder in self._folders)
 
     def free_bytes(self) -> int:
-        """Free bytes of the disk that has the least."""
+        """Return the number of free bytes on the fullest disk."""
         return self.fullest().free_bytes
 
     def fullest(self) -> DiskSpace:
-        """The space of the disk that has the least free bytes."""
+        """Return the total and free space of the disk with the fewest free bytes."""
         disks = map(self._disk, self._folders)
         return min(disks, key=lambda disk: disk.free_bytes, default=DiskSpace(0, 0))
 
     def check(self, more_bytes: int = 0) -> None:
-        """Raise OSError if no new data of this size is taken."""
+        """Raise OSError if new data of this size cannot be accepted."""
         if refusal := self.refusal(more_bytes):
             raise OSError(refusal)
 
     def _disk(self, folder: Path) -> DiskSpace:
         try:
             return self._measure(folder)
-        except OSError:  # as refusal says
+        except OSError:
+            # Treat the disk as full. The error itself is reported by ``refusal()``.
             return DiskSpace(0, 0)
 
     def _spare(self, disk: DiskSpace) -> int:

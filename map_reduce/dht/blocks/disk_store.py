@@ -1,19 +1,19 @@
-"""Keeps a node's blocks as files in a folder.
+"""Stores a node's blocks as files in a folder.
 
-A block's file holds only its bytes, so that a worker process can read it in place. The file's
-name has the rest: digest, size and the block's own name, percent-quoted. A file is written as
-``….part`` and renamed once it is complete and checked. So a name without that ending is a
-complete block, even after a crash.
+A block's file contains only its data, so that a worker process can read it in place. The file name
+encodes the metadata: the digest, the size and the percent-encoded block name. A file is written as
+``….part``, and renamed once it is complete and verified. Any block file without that suffix is
+therefore complete, even after a crash.
 
-**Durability.** When a store is opened, it finds its blocks again. Map outputs have no digest and
-are not synchronised: their users check them (``scheduling/runner/restart_state.py``). Any other
-block counts as stored only once the disk has it: file and folder are synchronised (``fsync``)
-before ``put_piece`` confirms it. In a temporary folder, which is deleted with its node, nothing is
-synchronised.
+**Durability.** A store rediscovers its blocks when it is opened. Map outputs have no digest and are
+not synced to disk, so their consumers validate them (``scheduling/runner/restart_state.py``). Any
+other block counts as stored only once it is on disk: ``put_piece`` calls ``fsync`` on the file and
+the folder before it confirms the block. Nothing is synced in a temporary folder, which is deleted
+when its node exits.
 
-**Damage.** A file whose bytes do not match the digest in its name is moved to the folder
-``set-aside`` and logged, and is no block any more. Opening the store finds wrong lengths;
-``delete_if_damaged`` finds the rest. People can inspect and delete the files in that folder.
+**Corruption.** A file whose data does not match the digest in its name is logged and moved to the
+``set-aside`` folder, and no longer counts as a block. Opening the store detects wrong sizes, and
+``delete_if_damaged`` detects other corruption. Users can inspect and delete the set-aside files.
 """
 
 from __future__ import annotations
@@ -53,14 +53,17 @@ log = logging.getLogger("map_reduce.blocks.disk_store")
 PART_SUFFIX = ".part"
 SET_ASIDE = "set-aside"
 KEPT = "map-reduce-uploads"
-"""The subfolder with the store of ``upload_cache.py``. It is deleted as a whole, and users can have
-folders of their own beside it, so its name is no ordinary word."""
+"""Name of the subfolder for the upload cache (``upload_cache.py``).
+
+The name is distinctive because the subfolder is deleted as a whole, and users can have their own
+folders next to it.
+"""
 
 START_FREE_BYTES_MIN = 16 << 20
-"""A node that starts needs a little room for its records."""
+"""Minimum free disk space that a node needs for its records at startup."""
 
 RESERVATION_S = 60.0
-"""If no piece of a block has come for this long, its space is not reserved any more."""
+"""Seconds without a new chunk after which a partial block's disk space is no longer reserved."""
 
 
 class _PartialBlock(NamedTuple):
@@ -69,13 +72,13 @@ class _PartialBlock(NamedTuple):
 
 
 class DiskBlockStore(BlockStoreBase):
-    """A BlockStore in a folder.
+    """A BlockStore that keeps each block as a file in a folder.
 
     Args:
-        folder: created if missing. Only one store at a time may use it.
-        temporary: do not synchronise the folder, create it with its first file, and delete it on
-            close. On some disks, deleting a folder takes milliseconds.
-        keep_mb: MiB of its disk that large new blocks must leave free.
+        folder: the folder, which is created if missing. Only one store at a time may use it.
+        temporary: if true, never sync the folder, create it only for its first file, and delete it
+            on close. It is created lazily because deleting a folder can take milliseconds.
+        keep_mb: the disk space that large new blocks must leave free, in MiB.
 
     Raises:
         ConfigError: the folder cannot be created or written.
@@ -87,7 +90,8 @@ class DiskBlockStore(BlockStoreBase):
         self._room = DiskSpaceMonitor([folder], keep_mb)
         self._temporary = temporary
         self._partial: dict[str, _PartialBlock] = {}
-        self._growing: dict[Path, int] = {}  # files that are being received, and their final sizes
+        # Maps each file that is still being written to its final size.
+        self._growing: dict[Path, int] = {}
         self._folder_exists = False
         try:
             if folder.exists() or not temporary:
@@ -97,7 +101,7 @@ class DiskBlockStore(BlockStoreBase):
             raise make_storage_error("blocks", folder, error) from error
 
     def _make_folder(self) -> None:
-        # A cleaner can delete a temporary folder at any time.
+        # A temp file cleaner can delete a temporary folder at any time, so always recreate it.
         if self._temporary or not self._folder_exists:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._folder_exists = True
@@ -113,15 +117,17 @@ class DiskBlockStore(BlockStoreBase):
                 elif ref.digest:
                     self._set_aside(ref, f"it has {size_bytes} bytes, not {ref.size_bytes}")
                 else:
-                    discard_file(path)  # a map output that a power cut has left incomplete
+                    # This is a map output that a power cut left incomplete.
+                    discard_file(path)
 
     def map_outputs(self) -> list[str]:
-        """Return the names of the blocks without a digest."""
+        """Return the names of the stored map outputs, which are the blocks without a digest."""
         with self._lock:
             return [name for name, ref in self._refs.items() if not ref.digest]
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
-        # One lock for all: pieces of 1 MiB go to the page cache in a fraction of a millisecond.
+        # A single lock for all blocks is enough, because writing a 1 MiB chunk to the page cache
+        # takes a fraction of a millisecond.
         with self._lock:
             if ref.name in self._refs:
                 return True
@@ -132,7 +138,8 @@ class DiskBlockStore(BlockStoreBase):
                 self._make_folder()
                 if len(data) < ref.size_bytes:
                     self._reserve(part, ref.size_bytes)
-                part.touch()  # first: if this fails, nothing is remembered
+                # Create the file first, so that a failure leaves no state behind.
+                part.touch()
                 partial = _PartialBlock(ref, ReceivedRanges(ref.size_bytes))
                 self._partial[ref.name] = partial
                 self._names.add(ref.name)
@@ -158,7 +165,8 @@ class DiskBlockStore(BlockStoreBase):
         self._make_folder()
         try:
             replace_file(path, target)
-        except OSError:  # another file system
+        except OSError:
+            # The file is on a different file system, so it has to be copied.
             part = target.with_name(_part_name(ref))
             with _deleted_on_failure(part):
                 with self._lock:
@@ -166,7 +174,8 @@ class DiskBlockStore(BlockStoreBase):
                 copy_file(path, part)
             replace_file(part, target)
             discard_file(path)
-        if ref.digest:  # not a map output, which can be made again
+        # Map outputs have no digest. They can be recomputed, so they are not synced.
+        if ref.digest:
             self._sync(target)
             self._sync(self._folder)
         with self._lock:
@@ -178,22 +187,23 @@ class DiskBlockStore(BlockStoreBase):
         if len(data) > PIECE_BYTES:
             with self._lock:
                 self._reserve(part, len(data))
-        # Buffered: otherwise a short write raises no error.
+        # Use buffered I/O, because an unbuffered write can be short without raising an error.
         with _deleted_on_failure(part), open(part, "wb") as file:
             file.write(data)
         self.adopt_file(ref, part)
 
     def _reserve(self, part: Path, size_bytes: int) -> None:
-        """Create a file that is about to grow, and reserve its space. Call with the lock held.
+        """Create an empty file and reserve disk space for it. The caller must hold the lock.
 
         Raises:
-            OSError: with the other files that grow, it would take space that is kept free.
+            OSError: this file and the other unfinished files would exceed the available space.
         """
         missing_bytes = size_bytes
         for path, final_bytes in [*self._growing.items()]:
             try:
                 status = path.stat()
-            except FileNotFoundError:  # complete by now, or deleted
+            except FileNotFoundError:
+                # The file has been completed or deleted in the meantime.
                 del self._growing[path]
             else:
                 if time.time() - status.st_mtime < RESERVATION_S:
@@ -222,7 +232,7 @@ class DiskBlockStore(BlockStoreBase):
         return None if ref is None else self._path(ref)
 
     def knows(self, name: str) -> bool:
-        """Whether the store has the block or a part of it."""
+        """Return whether the store has the block, either complete or partially received."""
         with self._lock:
             return name in self._refs or name in self._partial
 
@@ -241,7 +251,8 @@ class DiskBlockStore(BlockStoreBase):
             damage = f"its file cannot be read: {error.strerror}"
         with self._lock:
             if self._refs.get(name) is not ref:
-                return None  # deleted meanwhile
+                # The block was deleted while it was being verified.
+                return None
             del self._refs[name]
             if name not in self._partial:
                 self._names.discard(name)
@@ -288,7 +299,7 @@ class DiskBlockStore(BlockStoreBase):
             log.error("block %s is damaged (%s); %s is now in %s", ref.name, damage, path, folder)
 
     def _sync(self, path: Path) -> None:
-        """Return once the disk has the file's bytes or the folder's names."""
+        """Flush a file's data or a folder's entries to disk, unless the store is temporary."""
         if not self._temporary:
             sync_path(path)
 
@@ -298,7 +309,7 @@ class DiskBlockStore(BlockStoreBase):
 
 @contextmanager
 def _deleted_on_failure(part: Path) -> Iterator[None]:
-    """Leave no part of a file behind, for example on a disk that is full."""
+    """Delete a partially written file if the body raises OSError, for example on a full disk."""
     try:
         yield
     except OSError:
@@ -307,8 +318,9 @@ def _deleted_on_failure(part: Path) -> Iterator[None]:
 
 
 def delete_leftovers(folder: Path) -> None:
-    """Delete unfinished files and kept parts, and also map outputs if the disk is too full for a
-    node to start.
+    """Delete the unfinished files and cached upload parts that an earlier run left in a folder.
+
+    Map outputs are deleted too if the disk is too full for a node to start.
 
     Raises:
         OSError: a file cannot be deleted.
@@ -324,7 +336,7 @@ def delete_leftovers(folder: Path) -> None:
 
 
 def digest_of_file(path: Path) -> bytes:
-    """The digest of a file's bytes, read in pieces."""
+    """Return the digest of a file's contents, reading the file in chunks."""
     digest = new_digest()
     with open(path, "rb", buffering=0, opener=DELETABLE) as file:
         while piece := file.read(PIECE_BYTES):
@@ -342,7 +354,7 @@ def _part_name(ref: BlockRef) -> str:
 
 
 def _parse_file_name(path: Path) -> BlockRef | None:
-    """The block in a file, by the file's name; None for other files."""
+    """Return the BlockRef that a file's name encodes, or None if the file is not a block."""
     digest, _, rest = path.name.partition("-")
     size, _, name = rest.partition("-")
     if not (name and size.isdigit() and len(digest) in (0, 2 * DIGEST_BYTES)):

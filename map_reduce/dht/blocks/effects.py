@@ -1,8 +1,8 @@
-"""Defines the effects that block procedures yield besides those of ``dht/transport/effects.py``.
+"""Defines the effects for block procedures, in addition to those in ``dht/transport/effects.py``.
 
-A driver executes one effect at a time, returns its answer or raises the documented error, and
-holds no lock meanwhile. "Here" is the place whose bytes it moves: a node's store, or a client's
-memory or file.
+A driver executes one effect at a time without holding a lock, and either returns its result or
+raises the documented error. "Local" refers to the storage that the driver manages: a node's store,
+or a client's memory or file.
 """
 
 from __future__ import annotations
@@ -22,11 +22,10 @@ T = TypeVar("T")
 
 
 class LoadPiece(msgspec.Struct, frozen=True):
-    """Read a piece of a block that is here. The result is ``length_bytes``, or the rest of the
-    block.
+    """Read a chunk of a local block. The result has ``length_bytes``, or fewer at the block's end.
 
     Raises:
-        BlockMissingError: the block is no longer here, or cannot be read.
+        BlockMissingError: the block no longer exists locally, or cannot be read.
     """
 
     ref: BlockRef
@@ -35,11 +34,11 @@ class LoadPiece(msgspec.Struct, frozen=True):
 
 
 class StorePiece(msgspec.Struct, frozen=True):
-    """Store a piece here. The result is whether the block is now complete and durable.
+    """Store a chunk locally. The result is whether the block is now complete and durable.
 
     Raises:
-        BlockCorruptError: all bytes came and do not match the digest; none are kept.
-        Refused: there is no room.
+        BlockCorruptError: the complete block does not match its digest, and was discarded.
+        Refused: there is not enough space.
     """
 
     ref: BlockRef
@@ -48,36 +47,38 @@ class StorePiece(msgspec.Struct, frozen=True):
 
 
 class UseLocalCopy(msgspec.Struct, frozen=True):
-    """Use the copy in this node's own store. The result is whether there was one.
+    """Read a block from this node's own store. The result is whether the store had a copy.
 
     Raises:
-        BlockCorruptError: the copy is damaged.
+        BlockCorruptError: the copy is corrupt.
     """
 
     ref: BlockRef
 
 
 class AdoptBlock(msgspec.Struct, frozen=True):
-    """Move the bytes that are here into this node's own store as a whole block."""
+    """Move the locally buffered data into this node's own store as a complete block."""
 
     ref: BlockRef
 
 
 class VerifyBlock(msgspec.Struct, frozen=True):
-    """Check a block here against its digest. If it was damaged, it is set aside, and the result is
-    its BlockRef; otherwise the result is None."""
+    """Verify a local block against its digest, and remove it from the store if it is corrupt.
+
+    The result is the BlockRef of a corrupt block, and None otherwise.
+    """
 
     name: str
 
 
 class DiscardBlock(msgspec.Struct, frozen=True):
-    """Delete a block here."""
+    """Delete the local copy of a block."""
 
     ref: BlockRef
 
 
 class DeleteJobBlocks(msgspec.Struct, frozen=True):
-    """Stop a job here, and delete its blocks."""
+    """Stop a job on this node, and delete the job's local blocks."""
 
     job: EndedJob
 
@@ -90,18 +91,17 @@ class NotifyFirstCopy(msgspec.Struct, frozen=True):
 
 
 class Throttle(msgspec.Struct, frozen=True):
-    """Wait until the rate limit allows ``size_bytes`` more bytes to be moved.
+    """Wait until the rate limit allows ``size_bytes`` more bytes to be transferred.
 
     Raises:
-        Unreachable: no more bytes may be moved.
+        Unreachable: no further transfers are allowed.
     """
 
     size_bytes: int
 
 
 class UseDisk(NamedTuple):
-    """Make a call that reads or writes blocks, and resume with its result. Raises
-    MapReduceError."""
+    """Call a function that reads or writes blocks, and return its result or its MapReduceError."""
 
     call: Callable[[], Any]
 
@@ -121,4 +121,4 @@ TransferEffect = (
 )
 
 BlockProcedure = Generator[TransferEffect, Any, T]
-"""A Procedure (``dht/transport/effects.py``) with these effects."""
+"""A procedure (see ``dht/transport/effects.py``) that can yield any block transfer effect."""

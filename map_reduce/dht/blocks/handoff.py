@@ -1,34 +1,33 @@
 """Plans the handoff of blocks that a member should no longer keep.
 
-A *stray* is a block that a member holds although it is not in the block's replica group. A member
-that leaves hands over all its blocks.
+A *stray* is a block that a member holds even though the member is not in the block's replica group.
+A departing member hands over all its blocks.
 
-For every arc of which it holds blocks, the member asks the arc's owner for its successors,
-because the owner knows the group best. Then it asks the members of the group which of the
-blocks they lack::
+For every arc in which it holds blocks, the member asks the arc's owner for its successors, because
+the owner knows the group best. It then asks the group's members which blocks they are missing::
 
-    strays    the owner lacks it           send it there; the owner gives it to its group
-              another member lacks it      the owner sends it; keep it until then
-              all of a full group have it  delete it
+    strays    the owner is missing it       send it to the owner, which distributes it
+              another member is missing it  keep it until the owner has sent it there
+              a full group has it           delete it
 
-    leaving   the group is the first members that answer, without this one; each is sent the
-              blocks that it lacks, those with the fewest other copies first
+    leaving   The group consists of the first other members that respond. Each is sent the blocks
+              that it is missing, starting with those that have the fewest other copies.
 
-A group confirms nothing if it is not full, because its owner's list is incomplete, or if one of
-its members does not answer.
+A group cannot confirm a block if it is not full, because its owner's list is incomplete, or if one
+of its members does not respond.
 
-An intermediate block needs only some members of its group (``copies_wanted``). For it, these
-members take the place of the whole group, here and below.
+An intermediate block needs copies on only some members of its group (``copies_wanted``). For such a
+block, these members stand in for the whole group, both above and below.
 
-While members disagree about the ring, two members can each rely on the other's copy, and with a
-few more of them, no copy would be left. So a member first marks the blocks that it wants to
-delete as *surplus*, and only then asks. A member that is asked reports its own marked blocks,
-and they count as missing. Of all members that ever deleted a copy of a block, let Z be the one
-that marked it last. The group that confirmed the block to Z answered after that, and none of
-its members had marked the block; nor did any mark it later, since Z was the last. So Z's whole
-group still has it: **no surplus copy is deleted unless as many others remain as a full group
-has**, even if members disagree about the ring. (These are Dekker's flags, with members as
-processes.)
+While members disagree about the ring, two members could each rely on the other's copy, and with a
+few more such members, every copy could be deleted. A member therefore marks the blocks that it
+wants to delete as *surplus* before it queries the group. Queried members report their own marked
+blocks, which count as missing. Among all members that ever deleted a copy of a block, let Z be the
+one that marked it last. The group that confirmed the block to Z responded after Z had marked it.
+None of the group's members had marked the block by then, and none marked it later, since Z was the
+last. Z's whole group therefore still has the block: **a surplus copy is deleted only if a full
+group's worth of other copies remains**, even if members disagree about the ring. (The marks are the
+flags of Dekker's algorithm, with members as the processes.)
 """
 
 from __future__ import annotations
@@ -58,17 +57,17 @@ from map_reduce.messages.identifiers import Member, in_arc
 from map_reduce.util.plurals import format_count
 
 ASKED_MAX = 256
-"""Blocks in one request: about 30 kB."""
+"""Maximum number of blocks per WhichMissing request, which then has about 30 kB."""
 
 
 class MissingReport(NamedTuple):
-    """A member's answer to the question which of some blocks it lacks.
+    """A member's report on which of the queried blocks it is missing.
 
     Attributes:
-        refs: blocks that it lacks and would take.
-        different: blocks that it cannot take, because it has other bytes under their name.
-        surplus: blocks that it has, and may delete.
-        ended: jobs of these blocks that it knows as deleted.
+        refs: the blocks that the member is missing and would accept.
+        different: the blocks that it cannot accept, because it has other data under their names.
+        surplus: the blocks that it has, but might delete.
+        ended: the jobs of these blocks that it knows to be deleted.
     """
 
     refs: frozenset[BlockRef]
@@ -78,20 +77,20 @@ class MissingReport(NamedTuple):
 
     @property
     def without_valid_copy(self) -> frozenset[BlockRef]:
-        """The blocks of which the member has no copy that counts."""
+        """The blocks for which the member has no copy that counts towards replication."""
         return self.refs | self.different | self.surplus
 
 
 class HandoffPlan(NamedTuple):
-    """The steps to take with blocks that belong elsewhere, or before leaving.
+    """A plan for handing over misplaced blocks, or all blocks before a member leaves.
 
     Attributes:
-        ended: deleted jobs of which blocks are here: delete these blocks, too.
-        sends: blocks to offer to others, most urgent first.
-        problems: why work remains after this plan; empty means that none does.
-        discards: blocks that this member need not keep.
-        waiting_helps: before leaving, whether any member reported what it lacks, or none was known
-            that could be asked, which passes when the ring has settled.
+        ended: deleted jobs that still have blocks on this member. These blocks must be deleted too.
+        sends: the blocks to offer to other members, most urgent first.
+        problems: the reasons why work will remain after this plan, if any.
+        discards: the blocks that this member no longer needs to keep.
+        waiting_helps: whether a departing member should retry. This is true if any member reported
+            its missing blocks, or if no other member was known, which changes as the ring settles.
     """
 
     ended: tuple[EndedJob, ...] = ()
@@ -102,7 +101,7 @@ class HandoffPlan(NamedTuple):
 
 
 class _Holding(NamedTuple):
-    """The blocks that this member holds of one arc, and the arc's owner with its successors."""
+    """This member's blocks in one arc (``refs``), and the arc's owner and successors (``line``)."""
 
     refs: tuple[BlockRef, ...]
     line: tuple[Member, ...]
@@ -111,10 +110,10 @@ class _Holding(NamedTuple):
 def answer_missing(
     inventory: Inventory, deletions: DeletedJobs, surplus: Collection[str], message: WhichMissing
 ) -> MissingBlocks:
-    """A member's immediate answer to WhichMissing. Deleted blocks do not count as missing.
+    """Respond to WhichMissing. Blocks of deleted jobs are not reported as missing.
 
     Args:
-        surplus: names of the blocks that it has marked.
+        surplus: the names of the blocks that this member has marked for deletion.
     """
     missing = []
     different = []
@@ -134,10 +133,10 @@ def answer_missing(
 def query_missing(
     peer: Member, refs: Sequence[BlockRef], *, is_offer: bool = True
 ) -> Procedure[MissingReport]:
-    """Ask the peer which of ``refs`` it lacks.
+    """Ask a peer which of the given blocks it is missing.
 
     Raises:
-        ClusterError: the peer does not answer, or refuses.
+        ClusterError: the peer does not respond, or rejects the request.
     """
     missing: set[BlockRef] = set()
     different: set[BlockRef] = set()
@@ -166,14 +165,16 @@ def plan_strays(
     *,
     replicas: int,
 ) -> Procedure[HandoffPlan]:
-    """The plan for blocks that are here but belong elsewhere, or nowhere.
+    """Plan the handoff or deletion of local blocks that belong elsewhere, or to deleted jobs.
 
     Args:
-        surplus: names of the blocks that this member has marked, as it reports them to others. At
-            the end, it contains the plan's discards, and must do so until they are deleted.
+        surplus: the names of the blocks that this member has marked for deletion, and reports as
+            such to others. On return, the set contains the plan's discards, which must stay in it
+            until they are deleted.
     """
     all_refs = inventory.refs(Arc(me.identifier, me.identifier))
-    ended = dict.fromkeys(deletions.among(all_refs))  # blocks that arrived after their job's end
+    # Find blocks that were received after their job had been deleted.
+    ended = dict.fromkeys(deletions.among(all_refs))
     discards: list[BlockRef] = []
     sends: list[PlannedSend] = []
     problems: list[str] = []
@@ -207,7 +208,7 @@ def plan_strays(
 
 
 def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[HandoffPlan]:
-    """The blocks to send before leaving, so that no copy will be missing."""
+    """Plan the transfers that keep this member's blocks fully replicated after it leaves."""
     ended: dict[EndedJob, None] = {}
     waiting_helps = False
     ranked: list[tuple[int, PlannedSend]] = []
@@ -245,7 +246,7 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
 
 
 def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedure[list[_Holding]]:
-    """The blocks of ``inventory`` by arc, clockwise; errors are added to ``problems``."""
+    """Group the local blocks by arc, in clockwise order. Errors are appended to ``problems``."""
     holdings = []
     waiting = deque(inventory.clockwise(me.identifier))
     while waiting:
@@ -254,7 +255,8 @@ def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedur
             owner = (yield from lookup(place, [me]))[0]
         except ClusterError as error:
             problems.append(str(error))
-            break  # a member that cannot find one owner will not find the next
+            # If this lookup failed, the lookups for the remaining arcs would fail too.
+            break
         line: tuple[Member, ...] = ()
         try:
             route = yield Ask(owner, FindSuccessor(identifier_bytes(place)))

@@ -1,16 +1,18 @@
-"""Counts, from outside the ring, the blocks that have too few copies.
+"""Counts the under-replicated blocks of a ring, from outside the ring.
 
-Every member is asked once for the number, the bytes and the digest of its blocks in each arc::
+Each member is asked once for the number, total size and digest of its blocks in every arc::
 
-    arc (a, b]      b: 12 blocks, d1    c: 12 blocks, d1    d: 12 blocks, d1     all is well
-    arc (b, c]      c: 10 blocks, d2    d: 10 blocks, d2    e:  9 blocks, d3     list these
+    arc (a, b]      b: 12 blocks, d1    c: 12 blocks, d1    d: 12 blocks, d1     healthy
+    arc (b, c]      c: 10 blocks, d2    d: 10 blocks, d2    e:  9 blocks, d3     list the blocks
 
-Blocks are listed and counted one by one only if the members of a replica group differ, and at most
-``COUNTED_MAX`` in total. Beyond that, the numbers alone give a minimum of missing copies. So a
-healthy ring costs one request for each member (and each ``ARCS_MAX`` arcs), however much it holds.
+Blocks are listed individually only if the members of a replica group differ, and only up to
+``COUNTED_MAX`` in total. Beyond that limit, the counts alone give a lower bound. Checking a healthy
+ring therefore costs one request per member (and per ``ARCS_MAX`` arcs), however much it stores.
 Members also differ while a pipeline has intermediate blocks, which only some of them hold.
-The result can be slightly out of date, since blocks come and go. One count cannot tell a lost copy
-from a block that is being written or deleted, but two can: see :meth:`BlocksHealth.since`.
+
+The result can be slightly stale, because blocks come and go. A single count cannot distinguish a
+lost copy from a block that is being written or deleted, but two counts can: see
+:meth:`BlocksHealth.since`.
 """
 
 from __future__ import annotations
@@ -42,20 +44,20 @@ from map_reduce.messages.identifiers import (
 )
 
 ARCS_MAX = 256
-"""Arcs in one request: about 12 kB."""
+"""Maximum number of arcs per request, which then has about 12 kB."""
 
 COUNTED_MAX = 100_000
-"""Copies that are listed one by one."""
+"""Maximum number of block copies that one health check lists individually."""
 
 
 class ArcHealth(NamedTuple):
-    """The blocks that one member owns.
+    """The replication status of the blocks that one member owns.
 
     Attributes:
-        blocks, size_bytes: the blocks that any member holds, each counted once.
-        short: how many of them have too few copies in their replica group.
-        exact: whether ``short`` is exact; otherwise it is a minimum.
-        short_names: their names, if ``short`` is exact.
+        blocks, size_bytes: the number and total size of the distinct blocks that any member holds.
+        short: the number of these blocks that have too few copies in their replica group.
+        exact: whether ``short`` is exact. Otherwise it is a lower bound.
+        short_names: the names of the under-replicated blocks, if ``short`` is exact.
     """
 
     owner: Member
@@ -67,21 +69,24 @@ class ArcHealth(NamedTuple):
 
 
 class BlocksHealth(NamedTuple):
-    """The state of the blocks of a ring. ``problems`` names the members that could not be asked;
-    they count as empty."""
+    """The replication status of all blocks in a ring.
+
+    ``problems`` has an error for each member that could not be queried. These members are treated
+    as holding no blocks.
+    """
 
     arcs: tuple[ArcHealth, ...]
     problems: tuple[str, ...]
 
     @property
     def short(self) -> int:
-        """How many blocks have too few copies, at least."""
+        """A lower bound on the number of under-replicated blocks."""
         return sum(arc.short for arc in self.arcs)
 
     def since(self, earlier: BlocksHealth) -> BlocksHealth:
-        """Count only the blocks that already had too few copies in an earlier count.
+        """Return this status, counting only blocks that were also under-replicated in ``earlier``.
 
-        Nothing is left out if the members have changed, or if the names of the blocks are unknown.
+        Nothing is filtered out if the members have changed, or if the blocks' names are unknown.
         """
         owners = [arc.owner for arc in self.arcs]
         if self.problems or earlier.problems or owners != [arc.owner for arc in earlier.arcs]:
@@ -95,7 +100,7 @@ class BlocksHealth(NamedTuple):
 
 
 def answer_summaries(inventory: Inventory, message: GetArcs) -> Message:
-    """A member's immediate answer to GetArcs."""
+    """Respond to GetArcs with a summary of this member's blocks in each requested arc."""
     if len(message.arcs) > ARCS_MAX:
         return No(f"a request can cover at most {ARCS_MAX} arcs")
     summaries = []
@@ -115,7 +120,7 @@ def _summary(inventory: Inventory, arc: Arc) -> ArcSummary:
 
 
 def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure[BlocksHealth]:
-    """Count the copies on a ring of these members, which are in ring order."""
+    """Count the copies of all blocks on the given members, which must be in ring order."""
     arcs = [
         Arc(members[number - 1].identifier, member.identifier)
         for number, member in enumerate(members)
@@ -170,16 +175,19 @@ def _summaries(member: Member, arcs: Sequence[Arc]) -> Procedure[tuple[ArcSummar
 
 
 def _is_fully_replicated(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> bool:
-    """Whether all members of the group hold the same blocks, and no other member holds any."""
+    """Return whether all group members hold the same blocks, and no other member holds any."""
     inside = {summaries[member].digest if member in summaries else None for member in group}
     outside = any(summary.blocks for member, summary in summaries.items() if member not in group)
     return len(inside) == 1 and None not in inside and not outside
 
 
 def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSummary]) -> int:
-    """Return a minimum of the blocks with too few copies: the largest count of any member less the
-    smallest count in the group. For intermediate blocks: the largest count less the number for
-    which the group's copies would be enough."""
+    """Return a lower bound on the number of under-replicated blocks in an arc.
+
+    For ordinary blocks, this is the largest count of any member minus the smallest count in the
+    group. For intermediate blocks, it is the largest count minus the number of blocks that the
+    group's copies could fully replicate.
+    """
     counts = {
         member: summary.blocks - summary.intermediate for member, summary in summaries.items()
     }
@@ -192,7 +200,7 @@ def _short_at_least(group: Sequence[Member], summaries: Mapping[Member, ArcSumma
 def _count(
     arc: Arc, group: Sequence[Member], summaries: Mapping[Member, ArcSummary]
 ) -> Procedure[tuple[int, int, frozenset[str]]]:
-    """Blocks, bytes, and the names of blocks that lack a copy, from lists of all holders."""
+    """List an arc's blocks, and return their count, total size and under-replicated names."""
     copies: Counter[str] = Counter()
     sizes: dict[str, int] = {}
     empty = Inventory()

@@ -1,13 +1,14 @@
-"""Indexes a member's blocks by their places on the ring, and computes digests of arcs.
+"""Indexes a member's blocks by their ring positions, and computes the digests of arcs.
 
-An arc is a range of places::
+An arc is a range of positions::
 
-    ────●────────●──●──────────●───●●───▶   places: the SHA-1 of the names, in order
-        a        b  c          d   ef       a digest of name, size and digest of each
-             (                   ]          an arc: its digest is b xor c xor d
+    ────●────────●──●──────────●───●●───▶   positions: the SHA-1 hashes of the names, in order
+        a        b  c          d   ef       a hash of each block's name, size and digest
+             (                   ]          an arc, whose digest is b xor c xor d
 
-Arcs can begin and end anywhere, so they can follow the ring. The exclusive or detects accidental
-differences, not lies. That is enough: every block that arrives is checked by its own digest.
+Arcs can start and end anywhere, so they can follow changes in the ring. XOR detects accidental
+differences, but not deliberate ones. This is sufficient, because every received block is verified
+against its own digest.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ from map_reduce.messages.identifiers import (
 
 
 class Arc(NamedTuple):
-    """The places after ``after`` up to and including ``upto``; all places if they are equal."""
+    """The range of ring positions (after, upto]. If both ends are equal, it is the whole ring."""
 
     after: Identifier
     upto: Identifier
 
     @classmethod
     def read(cls, after: bytes, upto: bytes) -> Arc | None:
-        """Read the ends of an arc from a message; None if they are no identifiers."""
+        """Decode an arc from its two ends in a message. Return None if they are not identifiers."""
         if len(after) != len(upto) or len(upto) != RING_BITS // 8:
             return None
         return cls(*(Identifier(int.from_bytes(end, "big")) for end in (after, upto)))
@@ -53,7 +54,7 @@ class Arc(NamedTuple):
         return distance(self.after, self.upto) or RING_SIZE
 
     def parts(self, count: int) -> tuple[Arc, ...]:
-        """Cut the arc into ``count`` neighbours of about one size; fewer if it has fewer places."""
+        """Split the arc into ``count`` parts of similar size, or fewer if the arc is too small."""
         count = min(count, self.size)
         cuts = [
             Identifier((self.after + self.size * number // count) % RING_SIZE)
@@ -63,10 +64,10 @@ class Arc(NamedTuple):
 
 
 class Inventory:
-    """A member's complete blocks, without map outputs, which have no copies.
+    """An index of a member's complete blocks. It excludes map outputs, which are not replicated.
 
-    Not thread-safe: the owner holds one lock around each use and each step of a procedure that
-    reads it. It can change between two steps.
+    This class is not thread-safe. The caller must hold a lock during each access, and during each
+    step of a procedure that reads the inventory. The contents can change between steps.
     """
 
     def __init__(self, refs: Iterable[BlockRef] = ()) -> None:
@@ -81,7 +82,7 @@ class Inventory:
         return len(self._places)
 
     def set(self, name: str, ref: BlockRef | None) -> None:
-        """Note the block that is held under a name; None if there is none."""
+        """Record the block that is stored under a name, or remove the entry if ``ref`` is None."""
         if not names.is_replicated(name):
             return
         place = identifier_of(name)
@@ -102,25 +103,26 @@ class Inventory:
         return sum(end - start for start, end in self._spans(arc))
 
     def digest(self, arc: Arc) -> bytes:
-        """The digest of all blocks in the arc; zeros if there are none."""
+        """Return the combined digest of all blocks in the arc, which is all zeros if it is
+        empty."""
         digests = map(self._digests.__getitem__, self._in(arc))
         return functools.reduce(operator.xor, digests, 0).to_bytes(DIGEST_BYTES, "big")
 
     def refs(self, arc: Arc) -> tuple[BlockRef, ...]:
-        """The blocks in the arc, clockwise."""
+        """Return the blocks in the arc, in clockwise order."""
         return tuple(map(self._refs.__getitem__, self._in(arc)))
 
     def clockwise(self, start: Identifier) -> list[tuple[Identifier, BlockRef]]:
-        """All blocks with their places, beginning after ``start``."""
+        """Return all blocks with their ring positions, in clockwise order after ``start``."""
         return [(place, self._refs[place]) for place in self._in(Arc(start, start))]
 
     def _in(self, arc: Arc) -> Iterator[Identifier]:
-        """The places of the blocks in the arc, clockwise."""
+        """Iterate over the positions of the blocks in the arc, in clockwise order."""
         spans = self._spans(arc)
         return itertools.chain.from_iterable(self._places[start:end] for start, end in spans)
 
     def _spans(self, arc: Arc) -> tuple[tuple[int, int], ...]:
-        """The one or two ranges of indices that the arc covers."""
+        """Return the index ranges that the arc covers: one, or two if the arc wraps around."""
         start, end = (bisect_right(self._places, place) for place in arc)
         if arc.after < arc.upto:
             return ((start, end),)

@@ -1,4 +1,4 @@
-"""Tracks which parts of a block have arrived."""
+"""Tracks which byte ranges of a block have been received."""
 
 from __future__ import annotations
 
@@ -7,22 +7,25 @@ from map_reduce.errors import (
 )
 
 RANGES_MAX = 1024
-"""Pieces come almost in order: a sender with more gaps wants to fill up the memory."""
+"""Maximum number of disjoint ranges per block. Limits the memory that a malicious sender can use.
+
+Legitimate chunks are received almost in order.
+"""
 
 
 class ReceivedRanges:
-    """The set of received ranges of ``size_bytes`` bytes, kept merged and ordered."""
+    """The byte ranges of a block that have been received so far, merged and sorted."""
 
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
         self._ranges: list[tuple[int, int]] = []
 
     def add(self, offset: int, length_bytes: int) -> None:
-        """Note a piece.
+        """Record a received chunk.
 
         Raises:
-            ProtocolError: the piece is not inside the block, or there are too many gaps between
-                pieces.
+            ProtocolError: the chunk lies outside the block, or there are too many gaps between
+                chunks.
         """
         start, end = offset, offset + length_bytes
         if start < 0 or end > self._size_bytes:

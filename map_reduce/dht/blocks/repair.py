@@ -1,12 +1,12 @@
-"""Executes the repair of blocks on a node.
+"""Executes block repair on a node.
 
-The RepairPlanner (``repair_plan.py``) decides. This module adds the store, a rate limit, a disk
-that can be full, and a way to stop. It is also written as steps, which yield effects for a peer's
-answer, for the disk, and for time. On a node, one thread executes them at intervals, and hands over
-the blocks at the end. The simulator of blocks executes them in virtual time.
+``RepairPlanner`` (``repair_plan.py``) makes the decisions. This module adds the store, a rate
+limit, checks for a full disk, and cancellation. It is also written as procedures, which yield
+effects for requests, disk access and sleeping. On a node, one thread runs them periodically, and
+hands over the node's blocks at shutdown. The block simulator runs them in virtual time.
 
-Handlers use the planner, too, under the lock of its inventory. The lock is held for one step of a
-procedure at a time, and never while bytes are moved or a peer is asked.
+Request handlers also use the planner, under the inventory's lock. That lock is held for one step of
+a procedure at a time, and never during a data transfer or a request to a peer.
 """
 
 from __future__ import annotations
@@ -60,17 +60,20 @@ T = TypeVar("T")
 log = logging.getLogger("map_reduce.blocks.repair")
 
 LATE_INTERVALS = 5
-"""Repair is retried after one interval at most. Problems that last this many need people."""
+"""Number of repair intervals after which a persistent problem is reported to the operator.
+
+A failed repair is retried at least once per interval.
+"""
 
 PIECE_TIMEOUT_S = 4.0
-"""Shorter than a closing node waits for a thread."""
+"""Timeout for one chunk during repair. It is shorter than a closing node waits for a thread."""
 
 NeighbourLookup = Callable[[], tuple[Member | None, tuple[Member, ...]]]
-"""Returns this node's current predecessor and successors."""
+"""A callable that returns this node's current predecessor and successors."""
 
 
 class RepairPeers(Protocol):
-    """The part of ``dht/transport/peers.py`` that repair uses."""
+    """The subset of the ``Peers`` interface (``dht/transport/peers.py``) that block repair uses."""
 
     @property
     def member(self) -> Member: ...
@@ -79,17 +82,17 @@ class RepairPeers(Protocol):
 
 
 RepairSteps = Generator[Ask | UseDisk | Sleep, Any, T]
-"""A Sleep can end early, if the repair is stopped. Asking raises ClusterError."""
+"""A repair procedure. ``Ask`` can raise ClusterError, and ``Sleep`` ends early on shutdown."""
 
 
 class RepairPace(msgspec.Struct, frozen=True):
-    """How often and how fast repair runs.
+    """Settings for how often and how fast block repair runs.
 
     Args:
-        settle_s: how long the neighbours must have been the same.
-        interval_s: between two passes while nothing happens.
-        bytes_per_s_max: limit for bytes that are moved, or read for checks.
-        handover_s_max: how long leaving can take.
+        settle_s: how long the neighbours must be stable before a pass runs.
+        interval_s: seconds between passes while nothing changes.
+        bytes_per_s_max: rate limit for data that is transferred, or read for verification.
+        handover_s_max: time limit for handing over blocks when the node leaves.
     """
 
     settle_s: float
@@ -99,16 +102,17 @@ class RepairPace(msgspec.Struct, frozen=True):
 
 
 class BlockRepair:
-    """Runs a node's RepairPlanner on its store.
+    """Runs a node's ``RepairPlanner`` against its block store.
 
     Args:
-        end_job: stops a job on this node and deletes its blocks; all of them if the second argument
-            is true.
-        ended_jobs: stores the jobs that were deleted here over a restart.
-        deleted_jobs_max: how many of them are remembered.
-        changed: called with the name of each block that is added or removed; must return at once.
-        room: free space of the node's disk; None: blocks are taken until it is full.
-        planner: creates the planner.
+        end_job: stops a job on this node and deletes its temporary blocks, or all its blocks if the
+            second argument is true.
+        ended_jobs: persists the list of deleted jobs across restarts.
+        deleted_jobs_max: maximum number of deleted jobs to remember.
+        changed: called with the name of each block that is added or removed. It must not block.
+        room: monitors the node's free disk space. If None, blocks are accepted until the disk is
+            full.
+        planner: the factory for the planner.
     """
 
     def __init__(
@@ -130,7 +134,8 @@ class BlockRepair:
         self._peers = peers
         self._clock = clock
         self._ended_jobs = ended_jobs
-        self._can_store_ends = True  # whether the last one was written to disk
+        # Whether the last write to the log of deleted jobs succeeded.
+        self._can_store_ends = True
         self._store = store
         self._room = room
         self._pace = pace
@@ -159,7 +164,7 @@ class BlockRepair:
             return self._planner.handle(message)
 
     def refuses(self, ref: BlockRef) -> No | None:
-        """The reason why a block must not be stored, or None."""
+        """Return the reason why this node must reject a block, or None if it can be stored."""
         with self._inventory as inventory:
             refusal = self._planner.admit(ref)
             is_stored = inventory.named(ref.name) == ref
@@ -168,14 +173,13 @@ class BlockRepair:
         return refusal
 
     def ended(self, ended: EndedJob) -> None:
-        """Delete the blocks of an ended job, and let none of them come back."""
+        """Delete a finished job's blocks, and prevent repair from restoring them."""
         with self._inventory:
             is_new = self._planner.ended(ended)
         self._end(ended, is_new=is_new)
 
     def lateness(self) -> str:
-        """Return a warning if blocks have lacked copies for longer than repair needs; otherwise
-        ""."""
+        """Return a warning if blocks have been under-replicated for too long, or else ""."""
         since_s = self._planner.behind_since_s
         problems = self._planner.problems
         late_s = 0.0 if since_s is None else self._clock.now_s() - since_s
@@ -185,19 +189,19 @@ class BlockRepair:
 
     @property
     def short(self) -> int:
-        """How many of this node's own blocks lacked a copy at the last pass."""
+        """The number of blocks owned by this node that were under-replicated in the last pass."""
         return self._planner.short
 
     def step(self) -> None:
-        """Run one step. Only one thread calls this."""
+        """Run one repair step. Only one thread may call this method."""
         perform(self.steps(), self._execute)
 
     def stop(self) -> None:
-        """Make a running step end soon."""
+        """Ask the running repair step to stop as soon as possible."""
         self._stop.set()
 
     def hand_over(self) -> None:
-        """Run :meth:`leaving_steps`. Call this after the last step."""
+        """Hand over this node's blocks before it leaves. Call this after the last repair step."""
         perform(self.leaving_steps(), self._execute)
 
     def _execute(self, effect: Ask | UseDisk | Sleep) -> object:
@@ -212,7 +216,8 @@ class BlockRepair:
 
     def steps(self) -> RepairSteps[RepairReport]:
         report = yield from self._translated(self._planner.step())
-        if not self._stop.is_set():  # otherwise, the problems come from stopping
+        # Do not log problems during shutdown, because the shutdown itself causes them.
+        if not self._stop.is_set():
             for text in report.replaced:
                 log.info(text)
             for text in report.not_replaced:
@@ -225,8 +230,10 @@ class BlockRepair:
         return report
 
     def leaving_steps(self) -> RepairSteps[tuple[str, ...]]:
-        """Give this node's blocks to the next members of their groups, within ``handover_s_max``;
-        return why any are left."""
+        """Hand over this node's blocks to the next members of their replica groups.
+
+        Stop after ``handover_s_max``, and return the reasons why any blocks were not handed over.
+        """
         self._stop.clear()
         problems = yield from self._translated(self._planner.hand_over(self._pace.handover_s_max))
         if problems:
@@ -248,7 +255,7 @@ class BlockRepair:
                     self.bytes_moved += len(effect.message.data)
                 return reply
             case Throttle(size_bytes):
-                # a leaving node is in a hurry, others keep to the rate
+                # A departing node has limited time, so it ignores the rate limit.
                 if not self._planner.leaving and (wait_s := self._rate_limit.take(size_bytes)):
                     yield Sleep(wait_s)
                 self._raise_if_stopping()
@@ -274,7 +281,8 @@ class BlockRepair:
                 self._ended_jobs.add(job)
                 self._can_store_ends = True
             except OSError as error:
-                if self._can_store_ends:  # else each job would add a line while the disk is full
+                # Warn only once, or a full disk would cause a log line for every job.
+                if self._can_store_ends:
                     log.warning(
                         "the list of ended jobs cannot be written to disk at the moment: %s", error
                     )
@@ -306,9 +314,9 @@ class BlockRepair:
 
 
 class RateLimit:
-    """Limits the bytes that are moved to ``bytes_per_s_max`` on average. Unused time is lost.
+    """Limits the average transfer rate to ``bytes_per_s_max``. Idle time does not permit bursts.
 
-    Only one caller at a time.
+    Only one caller at a time may use this class.
     """
 
     def __init__(self, bytes_per_s_max: float, clock: Clock) -> None:
@@ -317,7 +325,7 @@ class RateLimit:
         self._free_at_s = clock.now_s()
 
     def take(self, size_bytes: int) -> float:
-        """Reserve ``size_bytes`` bytes, and return the seconds until they may be moved."""
+        """Reserve ``size_bytes`` bytes, and return the seconds to wait before transferring them."""
         now_s = self._clock.now_s()
         begin_s = max(now_s, self._free_at_s)
         self._free_at_s = begin_s + size_bytes / self._bytes_per_s_max
@@ -325,13 +333,13 @@ class RateLimit:
 
 
 class LiveInventory:
-    """A lock that updates the inventory whenever it is taken.
+    """A lock around a block inventory, which brings the inventory up to date when acquired.
 
-    The store only reports which names have changed. Their current blocks are looked up here, so the
-    order of the reports does not matter.
+    The store reports only which names have changed. Their current blocks are looked up when the
+    lock is acquired, so the order of the reports does not matter.
 
     Args:
-        also: called with every name, too, because a store has only one watcher.
+        also: a second callback for each changed name, because a store supports only one watcher.
     """
 
     def __init__(self, store: BlockStore, also: Callable[[str], None]) -> None:
@@ -344,7 +352,7 @@ class LiveInventory:
         self._changed: deque[str] = deque()
         store.watch(changed)
         self.value = Inventory(store.refs())
-        """Only for use with the lock held."""
+        """The inventory, which may be accessed only while the lock is held."""
 
     def __enter__(self) -> Inventory:
         self._lock.acquire()

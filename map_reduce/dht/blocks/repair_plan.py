@@ -1,15 +1,15 @@
-"""Decides what one member does to keep blocks on their replica groups.
+"""Decides how a member keeps blocks replicated on their replica groups.
 
-A *pass* applies the first two rules of ``dht/blocks/__init__.py`` once. The entry points are::
+A *pass* applies the first two rules in ``dht/blocks/__init__.py`` once. The entry points are::
 
-    handle, admit, ended   answer requests at once
-    step                   check some blocks; then, if it is time, run a pass:
-                               the first rule (anti_entropy.py)   report ended jobs, fetch, send
-                               the second rule (handoff.py)       end jobs, discard, send
-    hand_over              the third rule, when the member leaves
+    handle, admit, ended   respond to requests immediately
+    step                   verify some blocks, and then run a pass if one is due:
+                               the first rule (anti_entropy.py)   report deleted jobs, fetch, send
+                               the second rule (handoff.py)       discard, delete jobs, send
+    hand_over              apply the third rule when the member leaves
 
-The caller holds one lock around each step and each answer, and releases it while an effect is
-executed. Only one step or hand-over runs at a time.
+The caller holds a lock during each step and each handler, and releases the lock while an effect is
+executed. Only one step or handover runs at a time.
 """
 
 from __future__ import annotations
@@ -61,25 +61,28 @@ from map_reduce.messages.identifiers import PIECE_BYTES, Member, identifier_of
 T = TypeVar("T")
 
 SCRUB_S = 0.5
-"""How long one step checks blocks before it does other work."""
+"""Maximum time that one repair step spends verifying blocks before it does other work."""
 
 OFFERED_MAX = 64
-"""Blocks offered in one request."""
+"""Maximum number of blocks to offer to a peer in one request."""
 
 HANDOVERS_MAX = 6
-"""How often a leaving member looks for blocks that it still has to hand over."""
+"""Maximum number of rounds in which a departing member hands over its remaining blocks."""
 
 
 class RepairPass(NamedTuple):
-    """The outcome of a pass: whether it found work, and why work is left."""
+    """The outcome of a repair pass: whether it found work, and the reasons why work remains."""
 
     busy: bool
     problems: tuple[str, ...]
 
 
 class RepairReport(NamedTuple):
-    """The outcome of a step: its pass, if there was one, and messages about damaged blocks that
-    were or were not replaced by another copy."""
+    """The outcome of a repair step.
+
+    It contains the repair pass, if one ran, and log messages about corrupt blocks that were or were
+    not replaced with an intact copy.
+    """
 
     repair_pass: RepairPass | None
     replaced: tuple[str, ...]
@@ -87,12 +90,12 @@ class RepairReport(NamedTuple):
 
 
 class RepairPlanner:
-    """One member's part in keeping blocks where they belong.
+    """Plans one member's work in keeping blocks replicated on the right nodes.
 
     Args:
-        place: returns the member's current place in the ring.
-        inventory: the blocks that the member holds; the caller updates it before each step.
-        unchecked: names of blocks that were found at the start and must be checked.
+        place: returns the member's current predecessor and successors.
+        inventory: the blocks that the member holds. The caller updates it before each step.
+        unchecked: the names of the blocks that were found at startup and must be verified.
         settle_s, interval_s: see :class:`RepairSchedule`.
         round_s: see :class:`ScrubQueue`.
     """
@@ -126,11 +129,11 @@ class RepairPlanner:
         self.leaving = False
         self._has_handed_over = False
         self.behind_since_s: float | None = None
-        """When the first pass ended in the current series of passes that left work undone."""
+        """The time since which every repair pass has left work undone, or None."""
         self.problems: tuple[str, ...] = ()
-        """Why the last pass left work undone."""
+        """The reasons why the last repair pass left work undone."""
         self.short = 0
-        """Blocks in this member's arc for which the last pass found a copy missing."""
+        """The number of under-replicated blocks that the last pass found in this member's arc."""
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
         if isinstance(message, DamagedBlock):
@@ -144,23 +147,26 @@ class RepairPlanner:
             return answer_comparison(self._inventory, message)
         reply = answer_missing(self._inventory, self.deletions, self._surplus, message)
         if reply.missing and message.is_offer:
-            self._schedule.soon(self._now_s())  # the peer is about to send them
+            # The peer is about to send the missing blocks, which might then need more copies.
+            self._schedule.soon(self._now_s())
         return reply
 
     def admit(self, ref: BlockRef) -> No | None:
-        """The reason why a block must not be stored here, or None."""
+        """Return the reason why this member must reject a block, or None if it can be stored."""
         refusal = self.deletions.refusal(ref, self._inventory.named(ref.name), self.me)
         if refusal is None and self._has_handed_over:
             return No(f"{self.me} has handed over its blocks and is leaving the ring")
         return refusal
 
     def ended(self, job: EndedJob, age_s: float = 0.0) -> bool:
-        """Refuse from now on the blocks of a job that ended ``age_s`` seconds ago. Returns whether
-        its end was unknown here."""
+        """Record that a job was deleted ``age_s`` seconds ago, and reject its blocks from now on.
+
+        Return whether the deletion was previously unknown.
+        """
         return self.deletions.note(job, age_s)
 
     def step(self) -> BlockProcedure[RepairReport]:
-        """Check some blocks, and run a pass if it is time."""
+        """Verify some blocks against their digests, and run a repair pass if one is due."""
         replaced, not_replaced = yield from self._check_blocks()
         repair_pass = None
         place = self._place()
@@ -178,7 +184,7 @@ class RepairPlanner:
     def _run_pass(
         self, predecessor: Member | None, successors: Sequence[Member]
     ) -> BlockProcedure[RepairPass]:
-        """Apply the first two rules."""
+        """Synchronise this member's arc with its replica group, and hand over misplaced blocks."""
         if predecessor is None or not successors:
             return RepairPass(False, ("this node's place in the ring is not known yet",))
         plan = yield from self._plan_arc(predecessor, successors)
@@ -229,14 +235,15 @@ class RepairPlanner:
     def _learn_deletions(self, peer: Member, refs: Sequence[BlockRef]) -> BlockProcedure[None]:
         for job in (yield from query_missing(peer, refs, is_offer=False)).ended:
             yield from self._end(job)
-            self._schedule.soon(self._now_s())  # to tell the holders
+            # Run another pass soon, to notify the other members that hold the job's blocks.
+            self._schedule.soon(self._now_s())
 
     def _end(self, job: EndedJob) -> BlockProcedure[None]:
         self.ended(job)
         yield DeleteJobBlocks(job)
 
     def _send(self, sends: Sequence[PlannedSend]) -> BlockProcedure[list[str]]:
-        """Offer blocks, and send the wanted ones, roughly in order; return problems."""
+        """Offer blocks to peers roughly in order, send those they want, and return any errors."""
         problems: list[str] = []
         silent: set[Member] = set()
         for offered in _batches(sends, OFFERED_MAX):
@@ -270,7 +277,8 @@ class RepairPlanner:
             except BlockMissingError:
                 self._checks.suspect(ref.name)
             except Refused:
-                self._checks.suspect(ref.name)  # perhaps this node's copy is damaged
+                # The peer might have rejected the block because our copy is corrupt.
+                self._checks.suspect(ref.name)
                 raise
 
     def _check_blocks(self) -> BlockProcedure[tuple[tuple[str, ...], tuple[str, ...]]]:
@@ -282,7 +290,8 @@ class RepairPlanner:
             try:
                 yield Throttle(0 if ref is None else ref.size_bytes)
             except ClusterError:
-                break  # no more bytes may be read
+                # The throttle allows no further reads, for example because the node is stopping.
+                break
             damaged: BlockRef | None = yield VerifyBlock(name)
             if damaged is not None:
                 problem = yield from self._replace(damaged)
@@ -301,7 +310,7 @@ class RepairPlanner:
         return [ref.name for ref in self._inventory.refs(whole_ring)]
 
     def _replace(self, ref: BlockRef) -> BlockProcedure[str | None]:
-        """Fetch another copy of a damaged block; return why that failed, or None."""
+        """Fetch an intact copy of a corrupt block. Return an error message, or None on success."""
         try:
             line = yield from lookup(identifier_of(ref.name), [self.me])
             others = [member for member in line if member != self.me]
@@ -311,10 +320,11 @@ class RepairPlanner:
         return None
 
     def hand_over(self, seconds_max: float) -> BlockProcedure[tuple[str, ...]]:
-        """Give this member's blocks to the next members of their groups; return why any are left.
+        """Hand over this member's blocks to the next members of their replica groups.
 
-        Takes at most ``seconds_max``, and no time if all other members are leaving too. During
-        this, the member takes no part in repair; after it, the member accepts no more blocks.
+        Return the reasons why any blocks were not handed over. The handover takes at most
+        ``seconds_max``, and finishes immediately if all other members are leaving too. During the
+        handover, the member does not take part in repair. Afterwards, it rejects all new blocks.
         """
         problems: tuple[str, ...] = ()
         if not self._is_alone():
@@ -331,7 +341,9 @@ class RepairPlanner:
     def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
         problems: list[str] = []
         whole_ring = Arc(self.me.identifier, self.me.identifier)
-        for _ in range(HANDOVERS_MAX):  # repeat for new blocks and for unsettled places
+        # Repeat the handover, because new blocks can be received and the ring can still be
+        # changing.
+        for _ in range(HANDOVERS_MAX):
             digest_before = self._inventory.digest(whole_ring)
             plan = yield from plan_leave(self.me, self._inventory, replicas=self._replicas)
             for job in plan.ended:
@@ -344,7 +356,8 @@ class RepairPlanner:
                 try:
                     yield Sleep(self._settle_s / 2)
                 except ClusterError:
-                    break  # out of time
+                    # The time limit has been reached.
+                    break
                 if self._is_alone():
                     break
         return tuple(problems)
@@ -353,7 +366,7 @@ class RepairPlanner:
 def _collect_problem(
     problems: list[str], procedure: BlockProcedure[object]
 ) -> BlockProcedure[None]:
-    """Run the procedure; if it fails, add its error to ``problems``."""
+    """Run a procedure, and append its error message to ``problems`` if it fails."""
     try:
         yield from procedure
     except ClusterError as error:
@@ -363,7 +376,7 @@ def _collect_problem(
 def _until(
     end_s: float, now_s: Callable[[], float], reason: str, procedure: BlockProcedure[T]
 ) -> BlockProcedure[T]:
-    """Run the procedure until ``end_s``; after that, all its requests, waits and moves fail."""
+    """Run a procedure with a deadline. After ``end_s``, its requests, sleeps and transfers fail."""
 
     def translate(effect: TransferEffect) -> BlockProcedure[object]:
         if now_s() >= end_s and isinstance(effect, Ask | Throttle | Sleep):

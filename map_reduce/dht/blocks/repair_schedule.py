@@ -1,11 +1,11 @@
 """Decides when a member runs its next repair pass.
 
-The time depends on what has happened since the last pass::
+The delay depends on what has happened since the last pass::
 
-    neighbours changed   once they have been the same for ``settle_s``
-    work was done        after ``settle_s`` again, because there may be more
-    a member was silent  after ``settle_s``, twice that, four times …
-    nothing              after ``interval_s``, and never later than that
+    neighbours changed   run once they have been stable for ``settle_s``
+    work was done        run again after ``settle_s``, because there might be more
+    a member was silent  back off exponentially, based on ``settle_s``
+    nothing              run after ``interval_s``, which is also the maximum delay
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from __future__ import annotations
 from map_reduce.messages.identifiers import Member
 
 UNSETTLED_MAX = 10
-"""After this many times ``settle_s``, a pass no longer waits for neighbours to settle."""
+"""Maximum time to postpone a repair pass while neighbours change, in multiples of ``settle_s``."""
 
 RingPosition = tuple[Member | None, tuple[Member, ...]]
 """A member's predecessor and successors."""
 
 
 class RepairSchedule:
-    """Keeps the time of the next repair pass.
+    """Tracks when the next repair pass is due.
 
     Args:
-        settle_s: how long the neighbours must have been the same.
-        interval_s: between two passes while nothing happens.
-        place: the member's current place in the ring.
+        settle_s: how long the neighbours must be stable before a pass runs.
+        interval_s: seconds between passes while nothing changes.
+        place: the member's current predecessor and successors.
     """
 
     def __init__(
@@ -35,17 +35,18 @@ class RepairSchedule:
         self._interval_s = interval_s
         self._seen = place
         self._changed_s = now_s
-        self._changing_since_s = now_s  # the first of a series of changes, or the last pass
+        # The time of the first change in the current burst of changes, or of the last pass.
+        self._changing_since_s = now_s
         self._next_s = now_s + settle_s
         self._failures = 0
 
     def soon(self, now_s: float) -> None:
-        """Run a pass as soon as the current changes have settled."""
+        """Schedule a repair pass for no later than ``settle_s`` from now."""
         self._next_s = min(self._next_s, now_s + self._settle_s)
 
     def due(self, place: RingPosition, now_s: float) -> bool:
-        """Whether to run a pass now. The next one follows after the interval, unless it is set
-        earlier."""
+        """Return whether a pass is due. If so, schedule the next one for ``interval_s`` from
+        now."""
         if place != self._seen:
             if now_s - self._changed_s > self._settle_s:
                 self._changing_since_s = now_s
@@ -60,7 +61,7 @@ class RepairSchedule:
         return True
 
     def ended(self, *, busy: bool, failed: bool, now_s: float) -> None:
-        """Note that a pass has ended: ``busy`` if it found work, ``failed`` if work is left."""
+        """Reschedule after a pass. ``busy`` means it found work; ``failed`` means work remains."""
         self._failures = self._failures + 1 if failed else 0
         if failed:
             wait_s = self._settle_s * 2.0 ** min(self._failures, 20)

@@ -1,8 +1,9 @@
-"""Decides in which order stored blocks are checked against their digests.
+"""Decides the order in which stored blocks are verified against their digests.
 
-Damaged blocks that a reader reported or that no member accepts come first. Then come the blocks
-that the data folder held when the node started, and then every block once per round: disks lose
-bits silently, and no reader notices the damage of a copy that is never read.
+Suspect blocks come first: those that a reader reported as corrupt, or that a peer rejected. Next
+come the blocks that were in the data folder when the node started. After that, every block is
+verified once per round, because disks corrupt data silently, and readers cannot detect corruption
+in a copy that is never read.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 ROUND_S = 7 * 24 * 3600.0
-"""From the end of one round over all blocks to the start of the next."""
+"""Seconds from the end of one verification of all blocks to the start of the next."""
 
 SUSPECTS_MAX = 10_000
-"""Damaged blocks that wait to be checked; readers will report any others again."""
+"""Maximum number of suspect blocks that await verification. Readers will report others again."""
 
 
 class ScrubQueue:
-    """A queue of the names of blocks that have to be checked.
+    """A queue of the names of blocks to verify against their digests.
 
     Args:
-        names: of the blocks that are here at the start.
-        now_s: the time.
+        names: the names of the blocks that the node has at startup.
+        now_s: the current time.
     """
 
     def __init__(self, names: Iterable[str], now_s: float, round_s: float = ROUND_S) -> None:
@@ -36,7 +37,8 @@ class ScrubQueue:
             self._suspects[name] = None
 
     def next(self, all_names: Callable[[], Iterable[str]], now_s: float) -> str | None:
-        """The next block to check, if any; ``all_names`` names the blocks of a new round."""
+        """Return the next block to verify, or None. ``all_names`` lists the blocks of a new
+        round."""
         if self._suspects:
             name = next(iter(self._suspects))
             del self._suspects[name]

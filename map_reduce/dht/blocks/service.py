@@ -1,11 +1,11 @@
-"""Store and read blocks on the ring, from a client or a node.
+"""Stores and reads blocks on the ring, on behalf of a client or a node.
 
-A block is acknowledged once a majority of its replica group has checked its digest and stored it. A
-reader takes it from any replica that answers, and checks the digest again. A compressed block is
-stored and sent as it is, and decompressed for the reader.
+A block is acknowledged once a majority of its replica group has verified its digest and stored it.
+A reader fetches the block from any replica that responds, and verifies the digest again. Compressed
+blocks are stored and transferred unchanged, and are decompressed for the reader.
 
-If several nodes have just died, no majority answers until the ring has dropped them. So storing is
-retried for a while, each time on the current group.
+If several nodes have just died, no majority can respond until the ring has dropped them. Writes are
+therefore retried for a while, each time with the current replica group.
 """
 
 from __future__ import annotations
@@ -46,27 +46,30 @@ T = TypeVar("T")
 log = logging.getLogger("map_reduce.blocks.service")
 
 STORE_S_MAX = 20.0
-"""How long storing is retried: several times as long as it takes to declare a node dead."""
+"""Time limit for retrying a block write. It is several times the time to declare a node dead."""
 
 STORE_RETRY_S = 0.5
 
 FirstCopyCallback = Callable[[BlockRef, Member], object]
-"""Called with a block and the first node that keeps it, before others get it; by a client only
-for a job's specification. If storing fails and is tried again, it can be called again."""
+"""Callback that receives a block and the first node that stored it, before other nodes get it.
+
+On a client, it is called only for a job's specification. If the write is retried, the callback can
+be called again.
+"""
 
 Locate = Callable[[Identifier], tuple[Member, ...]]
-"""Returns the owner of a place on the ring, and its successors."""
+"""A callable that returns the owner of a ring position, followed by the owner's successors."""
 
 
 class RingBlocks:
-    """Stores and reads blocks for a client (``store`` is None) or a node.
+    """Stores and reads replicated blocks for a node, or for a client if ``store`` is None.
 
     Args:
-        replicas: how many copies to keep, if the ring has enough members.
-        balancer: chooses between names of a block.
-        alone: whether the store's blocks never leave this machine, and end with this process. Then
-            their digests are neither computed nor checked.
-        store_s_max: seconds after which storing fails.
+        replicas: the number of copies to keep, if the ring has enough members.
+        balancer: chooses among a block's candidate names.
+        alone: whether the blocks never leave this machine and do not outlive this process. If so,
+            their digests are neither computed nor verified.
+        store_s_max: seconds after which a failing write is no longer retried.
     """
 
     def __init__(
@@ -90,11 +93,12 @@ class RingBlocks:
         self._closing = threading.Event()
 
     def choose(self, names: Sequence[str], size_bytes: int) -> str:
-        """The name under which to store a block of this size."""
+        """Choose which of the candidate names to use for a block of this size."""
         return names[0] if self._balancer is None else self._balancer.choose(names, size_bytes)
 
     def digest_of(self, data: bytes) -> bytes:
-        """The digest that a block with these bytes gets."""
+        """Return the digest for a block with this data, or a placeholder if digests are not
+        used."""
         return UNCHECKED if self._alone else digest_of(data)
 
     def put(
@@ -106,12 +110,14 @@ class RingBlocks:
         begins: Member | None = None,
         digest: bytes = b"",
     ) -> BlockRef:
-        """Store bytes under a name. If they are a job's specification, ``begins`` is the node that
-        a client asks to begin it. ``digest``: that of the bytes, if it is known.
+        """Store data as a block with the given name, and return its reference.
+
+        If the data is a job's specification, ``begins`` is the node on which a client would like
+        to start the job. ``digest`` is the data's digest, if it is already known.
 
         Raises:
-            ClusterError: for 20 seconds, no majority of the replica group acknowledged them; the
-                text names the nodes and their answers.
+            ClusterError: no majority of the replica group acknowledged the block within 20 seconds.
+                The message lists the nodes and their responses.
         """
         ref = BlockRef(name, len(data), digest or self.digest_of(data))
         me = self._peers.me if self._alone else None
@@ -123,23 +129,25 @@ class RingBlocks:
         blocks: Mapping[BlockRef, bytes],
         holders: Mapping[BlockRef, Sequence[Member]] | None = None,
     ) -> None:
-        """As a client, store these blocks in one round trip, on the nodes that are not their
-        ``holders`` yet. Raises as :meth:`put`."""
+        """Upload blocks from a client in one round trip, skipping nodes listed in ``holders``.
+
+        Raises the same errors as :meth:`put`.
+        """
         self._upload({ref: _MemoryBuffer(data) for ref, data in blocks.items()}, holders or {})
 
     def put_file(self, ref: BlockRef, path: Path) -> None:
-        """Store a finished file as a block, and delete the file. Raises as :meth:`put`."""
+        """Store a finished file as a block, and delete the file. See :meth:`put` for errors."""
         try:
             self._put(ref, _FileBuffer(path), self._peers.me if self._store is not None else None)
         finally:
             discard_file(path)
 
     def put_copy(self, ref: BlockRef, path: Path) -> None:
-        """Store the bytes of a file as a block, and leave the file. Raises as :meth:`put`."""
+        """Store a file's contents as a block, and keep the file. See :meth:`put` for errors."""
         self._put(ref, _FileBuffer(path), None)
 
     def close(self) -> None:
-        """Stop all retries."""
+        """Stop retrying failed writes."""
         self._closing.set()
 
     def _put(
@@ -196,8 +204,10 @@ class RingBlocks:
         log.info("storing a block failed and will be tried again: %s", error)
 
     def get_some(self, refs: Sequence[BlockRef]) -> dict[BlockRef, bytes]:
-        """As a client, return those of the blocks that come in one round trip. :meth:`get` asks
-        more nodes for the others, and says what is wrong."""
+        """Download blocks to a client in one round trip, and return those that were received.
+
+        Use :meth:`get` for the others. It tries more nodes, and reports what went wrong.
+        """
         try:
             lines = [*map(self._line, refs)]
         except Unreachable:
@@ -207,22 +217,23 @@ class RingBlocks:
         return {ref: _content_of(ref, data) for ref, data in fetched.items()}
 
     def get(self, ref: BlockRef) -> bytes:
-        """The block's bytes.
+        """Return a block's contents, decompressed if necessary.
 
         Raises:
-            BlockMissingError: no replica that answers has an undamaged copy.
+            BlockMissingError: no reachable replica has an intact copy.
         """
         buffer = _MemoryBuffer()
         self._read(ref.stored, buffer)
         return _content_of(ref, buffer.data)
 
     def fetch(self, ref: BlockRef, path: Path) -> Path:
-        """Write the block's bytes to ``path`` and return it. The file belongs to the caller.
+        """Write a block's contents to ``path``, and return the path. The caller owns the file.
 
         Raises:
-            BlockMissingError: no replica that answers has an undamaged copy.
+            BlockMissingError: no reachable replica has an intact copy.
         """
-        delete_file(path)  # it can be a hard link to a file of the store
+        # Do not overwrite an existing file, because it could be a hard link into the store.
+        delete_file(path)
         if not ref.plain_bytes:
             path.touch()
             self._read(ref, _FileBuffer(path))
@@ -248,7 +259,7 @@ class RingBlocks:
         return self._locate(identifier_of(ref.name))
 
     def group(self, ref: BlockRef) -> tuple[Member, ...]:
-        """The nodes on which a block belongs. Raises Unreachable."""
+        """Return a block's replica group. Raises Unreachable if the lookup fails."""
         return replica_group(self._line(ref), self._replicas)
 
     def _run_procedure(
@@ -282,7 +293,8 @@ class RingBlocks:
                     raise Refused(f"this node could not store block {ref.name}: {error}") from error
                 return None
             case Throttle():
-                return None  # users need not wait
+                # Reads and writes on behalf of users are not rate limited.
+                return None
         raise AssertionError(f"{effect} is not asked for in storing and reading")
 
 
@@ -291,7 +303,7 @@ def _content_of(ref: BlockRef, data: bytes) -> bytes:
 
 
 class _MemoryBuffer:
-    """The bytes of a block in memory, as the source or target of a transfer."""
+    """An in-memory buffer that is the source or destination of a block transfer."""
 
     def __init__(self, data: bytes = b"") -> None:
         self._chunks = [data]
@@ -324,7 +336,7 @@ class _MemoryBuffer:
 
 
 class _FileBuffer:
-    """The bytes of a block in a file, as the source or target of a transfer."""
+    """A file that is the source or destination of a block transfer."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -335,15 +347,18 @@ class _FileBuffer:
             return file.read(length_bytes)
 
     def write(self, offset: int, data: bytes) -> None:
-        with open(self._path, "r+b") as file:  # buffered: otherwise a short write raises no error
+        # Use buffered I/O, because an unbuffered write can be short without raising an error.
+        with open(self._path, "r+b") as file:
             if offset == 0:
                 file.truncate()
             file.seek(offset)
             file.write(data)
 
     def use_local_copy(self, ref: BlockRef, store: BlockStore, *, checked: bool) -> bool:
-        """Make the path a hard link to the store's own file, if that is undamaged. The bytes stay
-        there if the store deletes the block."""
+        """Hard-link the path to the store's copy of a block, and return whether there was one.
+
+        The linked data remains available even if the store later deletes the block.
+        """
         if checked and store.delete_if_damaged(ref.name) is not None:
             raise BlockCorruptError(f"this node's copy of block {ref.name} was damaged")
         local = store.path_of(ref.name)
@@ -353,9 +368,11 @@ class _FileBuffer:
             delete_file(self._path)
             os.link(local, self._path)
         except FileNotFoundError:
+            # The block has just been deleted from the store.
             self._path.touch()
-            return False  # just deleted
-        except OSError:  # another file system
+            return False
+        except OSError:
+            # The store is on a different file system.
             copy_file(local, self._path)
         return True
 
@@ -364,15 +381,15 @@ class _FileBuffer:
 
 
 _Buffer = _MemoryBuffer | _FileBuffer
-"""The source or target of a block's bytes."""
+"""The source or destination of a block transfer."""
 
 
 class BlockBalancer:
-    """Chooses names for a node's results so that they spread evenly over the ring.
+    """Chooses names for a node's result blocks, so that they are spread evenly over the ring.
 
-    A node considers the members that it knows, and the bytes that it has stored on each itself. It
-    ignores what others store: each node balances its own blocks, so the total is balanced, too.
-    Safe to use from many threads.
+    A node considers only the members that it knows, and the bytes that it has stored on each of
+    them itself. Every node balances its own blocks, so the total is balanced as well. This class is
+    thread-safe.
 
     Args:
         members: returns the known members of the ring.
@@ -385,7 +402,7 @@ class BlockBalancer:
         self._placement = BlockPlacement(())
 
     def choose(self, names: Sequence[str], size_bytes: int) -> str:
-        """The one of ``names`` under which to store a block of this size."""
+        """Choose which of the candidate names to use for a block of this size."""
         members = tuple(self._members())
         with self._lock:
             if members != self._seen:

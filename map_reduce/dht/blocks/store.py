@@ -1,4 +1,4 @@
-"""Defines the interface of a node's block store, with an implementation in memory."""
+"""Defines the interface of a node's block store, and an in-memory implementation."""
 
 from __future__ import annotations
 
@@ -23,89 +23,94 @@ log = logging.getLogger("map_reduce.blocks.store")
 
 
 class BlockStore(Protocol):
-    """The blocks of one node. Safe to use from many threads."""
+    """Interface for the thread-safe storage of a node's blocks."""
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
-        """Store a piece; pieces come in any order and can repeat. True once the block is whole.
+        """Store a chunk, and return whether the block is now complete.
+
+        Chunks can be stored in any order, and more than once.
 
         Raises:
-            BlockCorruptError: all bytes came and do not match ``ref.digest``; none are kept.
+            BlockCorruptError: the complete block does not match ``ref.digest``, and was discarded.
         """
 
     def adopt_file(self, ref: BlockRef, path: Path) -> None:
-        """Take over a finished local file as a whole block, by moving it if possible."""
+        """Store a finished local file as a complete block, by moving the file if possible."""
 
     def adopt_bytes(self, ref: BlockRef, data: bytes) -> None:
-        """Store a whole block whose bytes need no check: they were made on this machine."""
+        """Store a complete block without verifying it, because it was produced on this machine."""
 
     def bytes_in_memory(self, name: str) -> bytes | None:
-        """Return a whole block if it is in memory; otherwise None."""
+        """Return a complete block's data if it is held in memory, or else None."""
 
     def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
-        """Return a range of a whole block, cut at its end, and the block's size.
+        """Return a byte range of a complete block, truncated at its end, and the block's size.
 
         Raises:
-            BlockMissingError: there is no whole block of that name.
+            BlockMissingError: there is no complete block with that name.
         """
 
     def path_of(self, name: str) -> Path | None:
-        """Return the file of a whole block, or None if it has none."""
+        """Return the path of a complete block's file, or None if there is no such file."""
 
     def delete_prefix(self, prefix: str) -> int:
-        """Delete every block, whole or not, whose name has this prefix; return how many."""
+        """Delete all complete and partial blocks with this name prefix, and return their number."""
 
     def discard(self, name: str) -> None:
-        """Delete one block if it exists."""
+        """Delete a block if it exists."""
 
     def delete_if_damaged(self, name: str) -> BlockRef | None:
-        """Check a whole block against its digest. If it is damaged, remove it, log it, and return
-        its reference. Otherwise, or if there is no such block or digest, return None."""
+        """Verify a complete block, and remove and log it if it does not match its digest.
+
+        Return the reference of the removed block. Return None if the block is intact, does not
+        exist or has no digest.
+        """
 
     def refs(self) -> tuple[BlockRef, ...]:
-        """Return the whole blocks that have a digest: all but adopted map outputs."""
+        """Return all complete blocks that have a digest, which excludes adopted map outputs."""
 
     def ref_of(self, name: str) -> BlockRef | None:
-        """Return the one of :meth:`refs` that has this name, or None."""
+        """Return the reference of the named block if it is complete and has a digest, or None."""
 
     def watch(self, changed: Callable[[str], None]) -> None:
-        """Call ``changed`` with the name of each of :meth:`refs` that is added or removed from now
-        on.
+        """Register a callback for the name of each block that enters or leaves :meth:`refs`.
 
-        It is called with a lock held: it must return at once and not use the store. Only one
-        watcher.
+        The callback runs with a lock held, so it must not block or use the store. A store supports
+        only one callback.
         """
 
     def usage(self) -> tuple[int, int]:
-        """Return the number of whole blocks, and their bytes."""
+        """Return the number of complete blocks, and their total size in bytes."""
 
     def bytes_by_job(self) -> Counter[str]:
-        """Return the total size of each job's whole blocks, by the job's id."""
+        """Return the total size of each job's complete blocks, keyed by job id."""
 
     def close(self) -> None:
-        """Release everything; delete the files of a store that was opened as temporary."""
+        """Release all resources, and delete the store's files if it is temporary."""
 
 
 def ignore_change(name: str) -> None:
-    """Do nothing: the default callback of a store."""
+    """Do nothing. This is a block store's default change callback."""
 
 
 def list_blocks(store: BlockStore, prefix: str) -> list[BlockRef]:
-    """Return those of a store's ``refs`` whose names have this prefix. It looks at all of them."""
+    """Return the store's blocks whose names start with ``prefix``. This scans all its ``refs``."""
     return [ref for ref in store.refs() if ref.name.startswith(prefix)]
 
 
 def has_digest(ref: BlockRef) -> bool:
-    """Whether a stored block has a digest to compare its bytes with."""
+    """Return whether a stored block has a digest that its data can be verified against."""
     return ref.digest not in (b"", UNCHECKED)
 
 
 class BlockStoreBase:
-    """The base of the stores: it lists their whole blocks by name, and has their lock."""
+    """Base class for block stores, which provides the lock and the index of blocks by name."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._refs: dict[str, BlockRef] = {}
-        self._names = NamesByJob()  # of whole and partial blocks
+        # The names of both complete and partially received blocks.
+        self._names = NamesByJob()
         self._changed: Callable[[str], None] = ignore_change
 
     def refs(self) -> tuple[BlockRef, ...]:
@@ -140,12 +145,12 @@ class BlockStoreBase:
             self._remove(name)
 
     def _remove(self, name: str) -> None:
-        """Delete a block, whole or not, if it exists. Call with the lock held."""
+        """Delete a complete or partial block if it exists. The caller must hold the lock."""
         raise NotImplementedError
 
 
 class MemoryBlockStore(BlockStoreBase):
-    """A BlockStore that keeps whole and partly received blocks in dictionaries."""
+    """A BlockStore that keeps complete and partially received blocks in memory."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -201,13 +206,13 @@ class MemoryBlockStore(BlockStoreBase):
         return None
 
     def whole(self, name: str) -> tuple[BlockRef, bytes] | None:
-        """A whole block, with or without a digest."""
+        """Return a complete block's reference and data, even if it has no digest, or else None."""
         with self._lock:
             data = self._whole.get(name)
             return None if data is None else (self._refs[name], data)
 
     def knows(self, name: str) -> bool:
-        """Whether the store has the block or a part of it."""
+        """Return whether the store has the block, either complete or partially received."""
         with self._lock:
             return name in self._whole or name in self._partial
 
@@ -229,7 +234,7 @@ class MemoryBlockStore(BlockStoreBase):
 
     @property
     def held_bytes(self) -> int:
-        """The memory that blocks use, partly received ones included."""
+        """The number of bytes that all blocks occupy, including partially received blocks."""
         with self._lock:
             return self._whole_bytes + self._partial_bytes
 

@@ -1,7 +1,7 @@
-"""Keeps a node's small blocks in memory, and the others on disk.
+"""Keeps a node's small blocks in memory, and all other blocks on disk.
 
-The tier of a block affects only speed. A worker process needs a file; asking for one
-(:meth:`TieredBlockStore.path_of`) moves a block from memory to disk.
+A block's tier affects only speed. Worker processes need a file, so requesting a block's path
+(:meth:`TieredBlockStore.path_of`) moves the block from memory to disk.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ SMALL_BYTES_MAX = 64 * 1024
 
 
 class TieredBlockStore:
-    """A disk store with at most ``memory_bytes_max`` bytes of small blocks in memory."""
+    """A BlockStore that keeps up to ``memory_bytes_max`` of small blocks in memory, others on
+    disk."""
 
     def __init__(self, disk: DiskBlockStore, *, memory_bytes_max: int) -> None:
         self._memory = MemoryBlockStore()
@@ -29,7 +30,7 @@ class TieredBlockStore:
         self._demotion = threading.Lock()
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
-        # All pieces of a block go to the tier of its first piece.
+        # All chunks of a block go to the tier that received its first chunk.
         with self._demotion:
             if not self._memory.knows(ref.name):
                 free_bytes = self._memory_bytes_max - self._memory.held_bytes
@@ -83,7 +84,8 @@ class TieredBlockStore:
         return self._memory.delete_if_damaged(name) or self._disk.delete_if_damaged(name)
 
     def refs(self) -> tuple[BlockRef, ...]:
-        with self._demotion:  # a block that moves to disk is in one of the two
+        # Hold the lock, so that a block that is moving to disk is listed exactly once.
+        with self._demotion:
             return self._memory.refs() + self._disk.refs()
 
     def ref_of(self, name: str) -> BlockRef | None:

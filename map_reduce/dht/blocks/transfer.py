@@ -1,28 +1,28 @@
-"""Moves one block between this process and its peers.
+"""Transfers a single block between this process and its peers.
 
-Each piece waits for a ``Throttle`` effect, so the driver limits how many bytes move per second. A
-node has one piece under way at a time. A client can be far away, so it has many
-(``client_transfer.py``).
+Each chunk waits for a ``Throttle`` effect, which lets the driver limit the transfer rate. A node
+has one chunk in flight at a time. A client can have high latency, so it sends many chunks without
+waiting (``client_transfer.py``).
 
-**Reading** takes a block from the first member of its *line* that sends the right bytes. The line
-is the owner of the name and all successors that the owner knows. Behind the replica group are
-members that were in it until others joined, and still have the blocks that the joiners lack. The
-reader checks the digest itself, so it trusts no member, and reports damaged copies to their
-holders.
+**Reading** fetches a block from the first member that sends the correct data. The candidates (the
+``line`` argument) are the owner of the name and all successors that the owner knows. Members beyond
+the replica group might have belonged to it until others joined, and still have blocks that the new
+members are missing. The reader trusts no member: it verifies the digest itself, and reports corrupt
+copies to their holders.
 
 **Storing** is acknowledged once a majority of the replica group has the block::
 
-    the line of the name:  owner  2nd  3rd  4th  5th │ 6th …
+    owner and successors:  owner  2nd  3rd  4th  5th │ 6th …
                              ✓     ✗    ✓    ✓    ✗  │          3 of 5: acknowledged
 
-All members of the group are tried, one after another. A member answers once it has checked the
-digest and has the block on its disk. Repair brings the block to the others. So one copy of an
-acknowledged block survives the loss of any two nodes. A block that was not acknowledged can still
-be on a few nodes, and repair can spread it, so its name must not be used for other bytes.
+All members of the group are tried, one after another. A member responds once it has verified the
+digest and written the block to disk. Repair later copies the block to the other members. An
+acknowledged block therefore survives the loss of any two nodes. An unacknowledged block can still
+exist on a few nodes, and repair can spread it, so its name must not be reused for different data.
 
-An *intermediate* block, which only later stages of its job read, is on any three of the five.
-Storing ends as soon as they have it. The node that made the block is one of them if it is in the
-group.
+An *intermediate* block, which is read only by later stages of its job, is stored on any three of
+the five members. Storing finishes as soon as three have it. The node that produced the block is one
+of them if it is in the group.
 """
 
 from __future__ import annotations
@@ -69,11 +69,12 @@ from map_reduce.messages.identifiers import (
 
 
 def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
-    """Send a request to a peer, and return its reply, which must be of one of ``kinds``.
+    """Send a request to a peer, and return its reply, which must be an instance of ``kinds``.
 
     Raises:
-        Unreachable: no reply came in time.
-        Refused, ProtocolError: the reply is of another kind (``transport.refusal``).
+        Unreachable: the request timed out.
+        Refused, ProtocolError: the reply has a different type (see ``refusal`` in
+            ``dht/transport/effects.py``).
     """
     reply = yield ask
     if isinstance(reply, kinds):
@@ -82,16 +83,16 @@ def request(ask: Ask, *kinds: type[Any]) -> BlockProcedure[Any]:
 
 
 class LocalDiskFull(Refused):
-    """This node has no room for a piece, whichever peer sent it."""
+    """This node has no space for a chunk, so fetching it from another peer would not help."""
 
 
 def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> BlockProcedure[None]:
-    """Send the peer a block that is here. On return, the peer has checked and stored it.
+    """Send a local block to a peer, and return once the peer has verified and stored it.
 
     Raises:
-        BlockMissingError: the block is no longer here, or cannot be read.
-        Unreachable: the peer does not answer.
-        Refused: the peer does not take the block.
+        BlockMissingError: the block no longer exists locally, or cannot be read.
+        Unreachable: the peer does not respond.
+        Refused: the peer rejects the block.
     """
     offset = 0
     has_more = True
@@ -109,14 +110,14 @@ def send(ref: BlockRef, peer: Member, *, piece_bytes: int = PIECE_BYTES) -> Bloc
 def receive(
     ref: BlockRef, source: Member, *, piece_bytes: int = PIECE_BYTES
 ) -> BlockProcedure[bool]:
-    """Get a block from the peer, and store it here; return whether it is now complete.
+    """Fetch a block from a peer and store it locally. Return whether it is now complete.
 
     Raises:
         BlockMissingError: the peer does not have the block.
         BlockCorruptError: the peer's copy does not match the digest.
-        Unreachable: the peer does not answer.
-        Refused: the peer refuses to send the block.
-        LocalDiskFull: there is no room here.
+        Unreachable: the peer does not respond.
+        Refused: the peer rejects the request.
+        LocalDiskFull: this node has no space for the block.
     """
     offset = 0
     digest = new_digest()
@@ -154,16 +155,16 @@ def fetch(
     piece_bytes: int = PIECE_BYTES,
     stores: bool = True,
 ) -> BlockProcedure[None]:
-    """Get a block from the first of ``sources`` that has an undamaged copy, and store it here.
+    """Fetch a block from the first of ``sources`` that has an intact copy, and store it locally.
 
-    Members in ``silent`` are not asked, and members that do not answer are added to it.
+    Members in ``silent`` are skipped, and members that do not respond are added to that set.
 
     Args:
-        stores: whether ``StorePiece`` stores the block, and so calls it complete at the end.
+        stores: whether ``StorePiece`` writes to a block store, and thus reports completion.
 
     Raises:
-        BlockMissingError: no source has the block; the text names each answer.
-        LocalDiskFull: there is no room here.
+        BlockMissingError: no source has the block. The message lists each response.
+        LocalDiskFull: this node has no space for the block.
     """
     problems = []
     for source in sources:
@@ -189,8 +190,10 @@ def fetch(
 
 
 def report_damage(ref: BlockRef, holder: Member) -> BlockProcedure[None]:
-    """Ask a holder to check and replace its copy. This message can be lost, because the next reader
-    reports the damage again."""
+    """Ask a holder to verify and replace its copy of a block.
+
+    Errors are ignored, because the next reader will report the corruption again.
+    """
     try:
         yield from request(Ask(holder, DamagedBlock(ref)), Done)
     except ClusterError:
@@ -198,7 +201,7 @@ def report_damage(ref: BlockRef, holder: Member) -> BlockProcedure[None]:
 
 
 def read_local_copy(ref: BlockRef, me: Member) -> BlockProcedure[bool]:
-    """Whether this node's own store had the block, which costs no message."""
+    """Try to read a block from this node's own store, and return whether that succeeded."""
     try:
         own: bool = yield UseLocalCopy(ref)
     except BlockCorruptError:
@@ -210,17 +213,17 @@ def read_local_copy(ref: BlockRef, me: Member) -> BlockProcedure[bool]:
 def read(
     ref: BlockRef, line: Sequence[Member], *, piece_bytes: int = PIECE_BYTES
 ) -> BlockProcedure[None]:
-    """Store the block's bytes here, piece by piece; a piece at offset 0 starts again.
+    """Read a block into the local buffer chunk by chunk. A chunk at offset 0 resets the buffer.
 
     Raises:
-        BlockMissingError: no member that answers has an undamaged copy; the text names each answer.
+        BlockMissingError: no reachable member has an intact copy. The message lists each response.
     """
     sources = replica_group(line, len(line))
     yield from fetch(ref, sources, set(), piece_bytes=piece_bytes, stores=False)
 
 
 class StoreResult(NamedTuple):
-    """An acknowledged block: the members of its group, and those that have stored it."""
+    """The result of storing a block: its replica group, and the members that have a copy."""
 
     group: tuple[Member, ...]
     holders: tuple[Member, ...]
@@ -235,17 +238,19 @@ def store(
     silent: Collection[Member] = (),
     piece_bytes: int = PIECE_BYTES,
 ) -> BlockProcedure[StoreResult]:
-    """Store the bytes that are here under a name.
+    """Store the locally buffered data as a block on its replica group.
 
     Args:
-        line: the owner of the name and its successors.
-        me: the node whose store can adopt the bytes. It does so last, after the others have read
-            them, and only if that makes a majority; otherwise the bytes stay here.
-        silent: members that did not answer lately. The others come first, and if these are enough,
-            with ``me``, a silent one gets the bytes only if it answers at once.
+        line: the owner of the block's name, followed by the owner's successors.
+        me: the local node, whose store can adopt the buffer. It does so last, after the data has
+            been sent to the others, and only if this achieves a majority. Otherwise the data stays
+            in the buffer.
+        silent: members that have recently failed to respond. They are tried after the others. If
+            the others and ``me`` form a majority, a silent member gets the data only if it responds
+            to a ping.
 
     Raises:
-        Unreachable: too few members of the group stored the block; the text has each answer.
+        Unreachable: too few members of the group stored the block. The message lists each response.
     """
     group = replica_group(line, replicas)
     if names.is_intermediate(ref.name):
@@ -279,7 +284,8 @@ def store(
 def _store_intermediate(
     ref: BlockRef, group: Sequence[Member], me: Member | None, piece_bytes: int
 ) -> BlockProcedure[tuple[Member, ...]]:
-    """Try one member after another until enough have the block, and return these."""
+    """Store an intermediate block on one member after another, and return the first that
+    suffice."""
     wanted = intermediate_copies(len(group))
     holders: list[Member] = []
     problems = []
@@ -287,7 +293,8 @@ def _store_intermediate(
     others = [member for member in group if member != me]
     while len(holders) < wanted:
         try:
-            if own and len(holders) == wanted - 1:  # adopting takes the bytes away
+            # Store the local copy last, because adopting the buffer consumes it.
+            if own and len(holders) == wanted - 1:
                 member = own.pop()
                 yield AdoptBlock(ref)
             elif others:
@@ -314,5 +321,5 @@ def too_few_copies(
 
 
 def is_acknowledged(group: Sequence[Member], holders: Sequence[Member]) -> bool:
-    """Whether ``holders`` are a majority of the group."""
+    """Return whether ``holders`` form a majority of the replica group."""
     return len(holders) >= majority(len(group))

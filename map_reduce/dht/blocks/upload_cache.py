@@ -1,11 +1,12 @@
-"""Keeps the parts of a script's large uploads on a node, so that it need not send them again.
+"""Caches the parts of a script's large uploads on a node, so that they need not be sent again.
 
-They have a store of their own, which repair does not know and a restart empties. A job's block is
-another link to the same file, or a copy. So a part can be freed at any time, and it is:
+The parts have their own store, which is not repaired and is emptied on restart. A job's block is a
+hard link to the part's file, or a copy of it, so a part can safely be evicted at any time. Parts
+are evicted:
 
-- when its script has had no connection to the node for ``SCRIPT_ABSENT_S``;
-- oldest first, while the parts take more room than the disk still has to spare. So they give way
-  long before anything else is refused or evicted.
+- when their script has not been connected to the node for ``SCRIPT_ABSENT_S``;
+- oldest first, while they occupy more space than the disk has to spare. They are therefore evicted
+  long before any other data is rejected or evicted.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from map_reduce.messages.timeouts import SCRIPT_ABSENT_S
 log = logging.getLogger("map_reduce.blocks.kept")
 
 PARTS_MAX = 4096
-"""A script can send new data for days, and each write looks at all parts."""
+"""Maximum number of cached parts. A script can upload for days, and each write scans all parts."""
 
 
 class KeptParts:
-    """Decides how long the parts stay in their ``store``. Safe to use from many threads.
+    """A thread-safe cache of the parts of large uploads, which evicts them from ``store``.
 
     Args:
-        spare_bytes: returns how much can be written before the disk is nearly full.
+        spare_bytes: returns how many bytes can be written before the disk is nearly full.
     """
 
     def __init__(
@@ -41,14 +42,15 @@ class KeptParts:
         self._spare_bytes = spare_bytes
         self._now_s = now_s
         self._lock = threading.Lock()
-        self._seen_s: dict[str, float] = {}  # by script
+        self._seen_s: dict[str, float] = {}  # script id -> time last seen
 
     def prepare(self, ref: BlockRef, missing_bytes: int) -> None:
-        """Make room for the rest of any block. Raises Refused for a part that cannot be kept."""
+        """Free space for the rest of a block. Raises Refused if it is a part that does not fit."""
         if not names.is_kept(ref.name):
             self.make_room(missing_bytes)
             return
-        needed_bytes = 2 * missing_bytes  # once it is written, as much again must be spare
+        # After the part is written, the disk must still have the same amount of space to spare.
+        needed_bytes = 2 * missing_bytes
         self.make_room(needed_bytes)
         if self._spare_bytes() < needed_bytes:
             raise Refused("the disk has no room to spare")
@@ -56,7 +58,7 @@ class KeptParts:
             self._seen_s[names.job_of(ref.name)] = self._now_s()
 
     def make_room(self, more_bytes: int = 0) -> None:
-        """Free the parts that must go if so many more bytes are written."""
+        """Evict the oldest parts until the cache is within its limits with ``more_bytes`` added."""
         count, kept_bytes = self.store.usage()
         for ref in self.store.refs():
             if count <= PARTS_MAX and kept_bytes + more_bytes <= self._spare_bytes():
@@ -66,7 +68,7 @@ class KeptParts:
             kept_bytes -= ref.size_bytes
 
     def clear_absent(self, is_attending: Callable[[str], bool]) -> None:
-        """Free the parts of the scripts that have gone."""
+        """Evict the parts of scripts that have been disconnected for ``SCRIPT_ABSENT_S``."""
         with self._lock:
             for script_id, seen_s in [*self._seen_s.items()]:
                 if is_attending(script_id):
@@ -76,7 +78,7 @@ class KeptParts:
                     self.store.delete_prefix(script_id)
 
     def take(self, name: str, path: Path) -> bool:
-        """Move the data that a script has given to this node to ``path``, if it is still there."""
+        """Move a cached upload to ``path``. Return False if it is gone or cannot be moved."""
         if (source := self.store.path_of(name)) is None:
             return False
         try:

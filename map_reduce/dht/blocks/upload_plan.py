@@ -1,14 +1,15 @@
-"""Decides how a script gets large blocks to their nodes, and sends each byte only once.
+"""Plans how a script uploads large blocks, so that it sends each byte only once.
 
-A block consists of *parts*, which are named by their digests. Most blocks are one part. The script
-sends each new part to one node. Then it asks all nodes that are to hold the block to *build* it.
-They fetch the parts from each other (``assembly.py``), and keep them (``upload_cache.py``)::
+A block consists of *parts*, which are named by their digests. Most blocks have a single part. The
+script sends each new part to one node, and then asks every node that should hold the block to
+*build* it. The nodes fetch the parts from each other (``assembly.py``) and cache them
+(``upload_cache.py``)::
 
     script ── new parts ──▶ one node ◀── fetch ── the other nodes
        └───── BuildBlocks ─────┴──────────────────────┘
 
-Nothing depends on a kept part. Each node confirms its own copy of the block, and the caller sends
-the block itself to every node that has not done so.
+Correctness never depends on a cached part. Each node confirms its own copy of the block, and the
+caller sends the whole block to any node that has not confirmed it.
 """
 
 from __future__ import annotations
@@ -23,14 +24,18 @@ from map_reduce.messages import BlockParts, BlockRef, BlocksBuilt, BuildBlocks, 
 from map_reduce.messages.identifiers import Member
 
 TRIES_MAX = 2
-"""The second try is for parts that were freed, or whose only holder has died."""
+"""Number of upload attempts. The retry resends parts that were evicted or whose holder died."""
 
 HOLD_S = 15.0
-"""A node that makes no progress for so long is given up. It waits less for a silent holder."""
+"""Seconds without progress after which the script abandons a node that is building blocks.
+
+This is longer than the node itself waits for an unresponsive holder of a part.
+"""
 
 
 class SendParts(NamedTuple):
-    """Send each part to its node, and resume with the parts that were not stored."""
+    """An effect that sends each part to its node. The result lists the parts that were not
+    stored."""
 
     receivers: Mapping[BlockRef, Member]
 
@@ -39,14 +44,17 @@ Holders = dict[BlockRef, list[Member]]
 
 
 class SpreadResult(NamedTuple):
-    """The nodes that have built each block, and the size of the parts that no node had kept."""
+    """The nodes that built each block, and the total size of the parts that had to be uploaded."""
 
     holders: Holders
     sent_bytes: int
 
 
 class Spreader:
-    """Remembers which nodes keep the parts of one script. Its procedures can run side by side."""
+    """Uploads a script's large blocks, and remembers which nodes have cached their parts.
+
+    Several of its procedures can run concurrently.
+    """
 
     def __init__(self, script_id: str) -> None:
         self._script_id = script_id
@@ -56,7 +64,7 @@ class Spreader:
     def spread(
         self, blocks: Mapping[BlockRef, Sequence[BlockRef]], groups: Holders
     ) -> Generator[SendParts | AskAll, Any, SpreadResult]:
-        """Have each block built from its parts by its group."""
+        """Upload the blocks' new parts, and have each replica group build its block from them."""
         holders: Holders = {ref: [] for ref in blocks}
         unfit: set[Member] = set()
         new: set[BlockRef] = set()
@@ -85,14 +93,17 @@ class Spreader:
                     if member not in unfit:
                         orders[member].append(BlockParts(ref, parts))
             unfit.update((yield from self._build(orders, holders)))
-            for ref in lacking:  # if no node could build it, its parts are sent again
+            # Only nodes that built a block count as having its parts. If none did, the parts are
+            # sent again.
+            for ref in lacking:
                 self._keepers.update(dict.fromkeys(blocks[ref], tuple(holders[ref])))
         return SpreadResult(holders, sum(part.size_bytes for part in new))
 
     def _build(
         self, orders: Mapping[Member, Sequence[BlockParts]], holders: Holders
     ) -> Generator[AskAll, Any, list[Member]]:
-        """Add to the ``holders``, and return the nodes that have fallen silent or got stuck."""
+        """Poll the builds, updating ``holders``. Return the nodes that stalled or did not
+        respond."""
         name = f"{self._script_id}/{next(self._turns)}"
         asked = {at: BuildBlocks(name, tuple(blocks), HOLD_S) for at, blocks in orders.items()}
         earlier: dict[Member, object] = {}

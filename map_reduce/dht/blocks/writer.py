@@ -1,4 +1,4 @@
-"""Writes the data that a node is sent into the right store, unless the node must refuse it."""
+"""Writes the data that a node receives to the appropriate store, unless it must be rejected."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class BlockWriter(NamedTuple):
-    """A node's stores. ``refuses`` and ``deletions`` are those of its repair."""
+    """Writes received blocks to a node's block store or upload cache.
+
+    ``refuses`` and ``deletions`` come from the node's ``BlockRepair``.
+    """
 
     store: BlockStore
     refuses: Callable[[BlockRef], No | None]
@@ -27,14 +30,14 @@ class BlockWriter(NamedTuple):
         return self.kept.store if self.kept and names.is_kept(name) else self.store
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> Generator[UseDisk, Any, bool]:
-        """Return whether the block is whole. Raises Refused."""
+        """Store a chunk, and return whether the block is complete. Raises Refused on failure."""
         missing_bytes = ref.size_bytes - offset
         return self.write(ref, missing_bytes, lambda store: store.put_piece(ref, offset, data))
 
     def write(
         self, ref: BlockRef, missing_bytes: int, put: Callable[[BlockStore], bool]
     ) -> Generator[UseDisk, Any, bool]:
-        """Call ``put`` with the block's store, and return its result. Raises Refused."""
+        """Call ``put`` with the block's store, and return its result. Raises Refused on failure."""
         store = self.store_of(ref.name)
         if self.kept:
             self.kept.prepare(ref, missing_bytes)
@@ -42,8 +45,10 @@ class BlockWriter(NamedTuple):
             raise Refused(refusal.reason)
         try:
             is_whole: bool = yield UseDisk(lambda: put(store))
-        except (MapReduceError, OSError) as error:  # damaged data, or the disk is full
+        except (MapReduceError, OSError) as error:
+            # The data is corrupt, or the disk is full.
             raise Refused(f"piece not stored: {error}") from error
-        if self.deletions.of(ref.name) is not None:  # deleted while it was written
+        # The block's job might have been deleted during the write.
+        if self.deletions.of(ref.name) is not None:
             store.discard(ref.name)
         return is_whole

@@ -1,17 +1,17 @@
-"""Stores the Paxos state of a replica on disk, so that it is the same replica after a restart.
+"""Persists a replica's Paxos state, so that the replica keeps its identity across restarts.
 
-Each change is appended to a journal. If many requests wait for the disk, one of them synchronises
-it for all appends so far, then the next one for all later appends (group commit). A journal that
-has grown to several times its content is rewritten: under another name, synchronised, then renamed.
-Each start does this, too, which cuts off a torn tail and stores the new incarnation before other
-nodes hear of it.
+Each change is appended to a journal. If many requests are waiting for the disk, one of them syncs
+all appends so far, and the next one syncs all later appends (group commit). A journal that has
+grown to several times its live content is compacted: it is written under a new name, synced, and
+renamed. This also happens at every startup, which removes a torn tail and persists the new
+incarnation before other nodes learn of it.
 
-After a failed write, for example on a full disk, the journal's content is unknown. It is not
-trusted until all that the replica knows has been written to a new journal (``renew``).
+After a failed write, for example on a full disk, the journal's content is unknown. The store is
+unusable until the replica's entire state has been written to a new journal (``renew``).
 
-A damaged journal is moved aside and logged, and the replica starts empty under **a new identity**:
-its earlier promises are unknown, so it must not answer as the old replica. The other members then
-replace the old one. A missing journal has the same effect.
+A corrupt journal is logged and moved aside, and the replica starts empty with **a new identity**.
+Its earlier promises are unknown, so it must not respond as the old replica. The other members then
+replace the old replica. A missing journal has the same effect.
 """
 
 from __future__ import annotations
@@ -44,26 +44,27 @@ NEW = "journal.new"
 SET_ASIDE = "journal.damaged"
 
 COMPACT_FACTOR = 4
-"""A journal is rewritten if it is larger than its content by this factor,"""
+"""Ratio of a journal's size to its live content above which the journal is compacted."""
 
 COMPACT_BYTES_MIN = 1 << 20
-"""and larger than this."""
+"""Size that a journal must exceed before it is compacted."""
 
 
 def open_records(path: Path, make_room: Callable[[], object] = lambda: None) -> DiskRecordStore:
     """Open the record store in a folder on disk.
 
     Args:
-        make_room: called before anything is written, when no other node uses the folder.
+        make_room: frees disk space. It is called after the folder is locked, and before any write.
 
     Raises:
-        ConfigError: the folder cannot be created, read or written, or another node uses it.
+        ConfigError: the folder cannot be created, read or written, or another node is using it.
     """
     try:
         folder = OsFolder(path)
         try:
             make_room()
-        except OSError:  # otherwise the folder would stay locked
+        except OSError:
+            # Close the folder to release its lock.
             folder.close()
             raise
         return DiskRecordStore(folder)
@@ -72,10 +73,10 @@ def open_records(path: Path, make_room: Callable[[], object] = lambda: None) -> 
 
 
 class DiskRecordStore:
-    """A RecordStore in its own folder.
+    """A RecordStore that keeps a journal in a dedicated folder.
 
     Args:
-        now_ns: the new incarnation, raised if needed to exceed the last one in the journal.
+        now_ns: the new incarnation. It is increased if necessary to exceed the journal's last one.
     """
 
     waits_for_disk = True
@@ -85,7 +86,8 @@ class DiskRecordStore:
         self._changed = threading.Condition()
         self._failure: OSError | None = None
         self._syncing = self._closed = False
-        self._appended = self._synced = 0  # appends
+        # The number of entries that have been appended, and how many of them are durable.
+        self._appended = self._synced = 0
         self._sizes: dict[str, int] = {}
         try:
             journal = self._read_journal()
@@ -94,7 +96,8 @@ class DiskRecordStore:
             self._header = JournalHeader(before.identity, incarnation)
             self._held = {entry.name: entry for entry in journal.held} if journal else {}
             self._file = self._rewrite()
-        except BaseException:  # otherwise the folder would stay locked
+        except BaseException:
+            # Close the folder to release its lock.
             folder.close()
             raise
 
@@ -104,7 +107,7 @@ class DiskRecordStore:
 
     @property
     def incarnation(self) -> int:
-        """The node's incarnation."""
+        """The node's incarnation, which is greater than any earlier one in the journal."""
         return self._header.incarnation
 
     def held(self) -> tuple[Held, ...]:
@@ -146,7 +149,8 @@ class DiskRecordStore:
             appended = self._appended
             size_bytes = self._size_bytes
         synced = failure = None
-        try:  # without the lock, so that others can append meanwhile
+        # Sync without the lock, so that other threads can keep appending.
+        try:
             file.sync()
             file.overwrite(MARK_AT, encode_mark(size_bytes))
             synced = appended
@@ -200,7 +204,8 @@ class DiskRecordStore:
         self._changed.notify_all()
 
     def _read_journal(self) -> JournalContents | None:
-        """Read the journal; None if there is none or it was damaged and moved aside."""
+        """Read the journal. Return None if it is missing, or was corrupt and has been moved
+        aside."""
         data = self._folder.read(JOURNAL)
         if data is None:
             return None
@@ -228,7 +233,7 @@ class DiskRecordStore:
         return journal
 
     def _rewrite(self) -> File:
-        """Write a journal of the held records to disk, and put it in the old one's place."""
+        """Write the current records to a new journal, and atomically replace the old journal."""
         entries = {name: encode_entry(held) for name, held in self._held.items()}
         size_bytes = ENTRIES_AT + sum(map(len, entries.values()))
         file = self._folder.create(NEW)
@@ -240,7 +245,8 @@ class DiskRecordStore:
             file.sync()
             self._folder.rename(NEW, JOURNAL)
             self._folder.sync()
-        except BaseException:  # the old journal stays; only the file is closed
+        except BaseException:
+            # Close the new file. The caller keeps its handle to the old journal.
             file.close()
             raise
         self._sizes = {name: len(entry) for name, entry in entries.items()}

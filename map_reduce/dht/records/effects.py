@@ -1,7 +1,7 @@
-"""Defines the effects by which procedures use records.
+"""Defines the effects through which procedures access records.
 
-A procedure yields one of these effects, and receives the result or the error. On a node,
-:func:`execute_record_effect` executes them; in the simulators,
+A procedure yields one of these effects, and receives its result or error. On a node,
+:func:`execute_record_effect` executes them. In the simulators,
 ``testing/virtual_cluster/driver.py`` does.
 """
 
@@ -23,15 +23,17 @@ T = TypeVar("T")
 
 
 class ReadRecord(NamedTuple):
-    """Read a record. The result is its RecordState. Raises Unreachable."""
+    """Read a record. The result is its RecordState. Raises Unreachable if no majority responds."""
 
     record: Record
     within_s: float
 
 
 class ChangeRecord(NamedTuple):
-    """Change a record's value. The result is a ChangeOutcome. Raises Unreachable, Undecided,
-    Refused."""
+    """Change a record's value. The result is a ChangeOutcome.
+
+    Raises Unreachable, Undecided or Refused.
+    """
 
     record: Record
     change: ValueChange
@@ -39,7 +41,10 @@ class ChangeRecord(NamedTuple):
 
 
 class MoveRecord(NamedTuple):
-    """Give a record these members. The result is its new RecordState. Raises as ChangeRecord."""
+    """Replace a record's members. The result is the new RecordState.
+
+    Raises the same errors as :class:`ChangeRecord`.
+    """
 
     record: Record
     members: Config
@@ -47,33 +52,35 @@ class MoveRecord(NamedTuple):
 
 
 class ForgetRecord(NamedTuple):
-    """Drop what is known of the record's members, because this node no longer uses it."""
+    """Discard the cached members of a record that this node no longer uses."""
 
     record: Record
 
 
 class FindSilentMembers(NamedTuple):
-    """Find the addresses of the record's members that do not answer now."""
+    """Find the addresses of a record's members that are not currently responding."""
 
     record: Record
 
 
 class FindOwners(NamedTuple):
-    """Find the owner of a place on the ring, and its successors. Raises ClusterError."""
+    """Find the owner of a ring position, and its successors. Raises ClusterError on failure."""
 
     place: Identifier
 
 
 class FindReplicas(NamedTuple):
-    """Find the replicas of these nodes. The result is a dictionary by node, of those that
-    answer."""
+    """Find the replicas of the given nodes. The result maps each responding node to its replica."""
 
     members: tuple[Member, ...]
 
 
 class ProbeReplicas(NamedTuple):
-    """Ask at the address of each replica which replica is there now. The result is a dictionary,
-    with None if the node there has none. Replicas that do not answer are left out."""
+    """Check which replica is currently running at each given replica's address.
+
+    The result maps each probed replica to the replica that was found, or to None if the node has no
+    replica. Addresses that do not respond are omitted.
+    """
 
     replicas: Sequence[Replica]
 
@@ -93,7 +100,7 @@ RecordSteps = Generator[RecordEffect, Any, T]
 
 
 def execute_record_effect(records: Records, effect: RecordEffect) -> Any:
-    """Execute the effect in this thread, and return its result."""
+    """Execute a record effect in the calling thread, and return its result."""
     match effect:
         case ChangeRecord(record, change, within_s):
             return records.change(record, change, within_s=within_s)

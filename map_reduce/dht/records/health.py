@@ -1,11 +1,12 @@
 """Finds the records that have lost members, for the report of ``map-reduce ring``.
 
-Every node is asked which records it holds and who their members are. Of each record, the holder
-with the highest epoch is right, as far as one can know without a majority. A member counts as live
-if the node at its address answers as this replica. The result can be slightly out of date.
+Every node is asked which records it holds, and who their members are. For each record, the copy
+with the highest epoch is trusted, which is the best information available without a majority. A
+member counts as live if a node responds as that replica. The result can be slightly stale.
 
-No node holds a record that was never written, but its job will need a majority of its first
-members. So the job's master names these, and all such records of a job count as one.
+No node holds a record that was never written, but its job will still need a majority of the initial
+members. The job's master therefore reports these members, and all of a job's unwritten records
+count as one.
 """
 
 from __future__ import annotations
@@ -22,22 +23,22 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.records import Config, ListRecords, RecordLine, RecordLines, Replica
 
 LINES_MAX = 200
-"""Records in one answer: about 60 kB."""
+"""Maximum number of records to list in one response, which then has about 60 kB."""
 
 ASKS_MAX = 1000
-"""Requests to one node: enough for 200,000 records."""
+"""Maximum number of listing requests per node. This is enough for 200,000 records."""
 
 
 class RecordsHealth(NamedTuple):
-    """The state of the records on all nodes that answered.
+    """The replication status of the records on all nodes that responded.
 
     Attributes:
-        records: number of records, without deleted ones.
-        short: names of the records with a member that does not answer, or with fewer members than
-            there could be.
-        blocked: names of the records without a majority: they wait until members return.
-        problems: nodes that could not be asked, with the reasons.
-        jobs: the jobs that have any of these records.
+        records: the number of records, excluding deleted ones.
+        short: the names of the records that have an unresponsive member, or fewer members than the
+            ring could provide.
+        blocked: the names of the records that have no majority until members return.
+        problems: an error message for each node that could not be queried.
+        jobs: the ids of the jobs that these records belong to.
     """
 
     records: int
@@ -48,7 +49,7 @@ class RecordsHealth(NamedTuple):
 
 
 def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Message:
-    """A replica's answer to ListRecords."""
+    """Respond to ListRecords with the next page of this replica's records."""
     lines = [
         RecordLine(entry.name, entry.state.epoch, entry.state.configs)
         for entry in held
@@ -61,11 +62,11 @@ def answer_list(me: Replica, held: Iterable[Held], message: ListRecords) -> Mess
 def records_health(
     members: Sequence[Member], members_max: int, unwritten: Iterable[tuple[str, Config]] = ()
 ) -> Procedure[RecordsHealth]:
-    """Ask all ``members``. A member that does not answer counts as gone.
+    """Query all ``members`` and return the records' health. Unresponsive members count as gone.
 
     Args:
-        members_max: how many members a record should have.
-        unwritten: jobs, with the first members of their records that may not be written yet.
+        members_max: the number of members that a record should have.
+        unwritten: pairs of a job id and the initial members of its possibly unwritten records.
     """
     live: set[Replica] = set()
     latest: dict[str, RecordLine] = {}
@@ -114,5 +115,5 @@ def _lines_of(member: Member) -> Procedure[tuple[Replica, list[RecordLine]]]:
 
 
 def round_down_to_odd(members: int) -> int:
-    """The largest odd number that is at most ``members``."""
+    """Return the largest odd number that does not exceed ``members``."""
     return members - 1 + members % 2

@@ -1,23 +1,24 @@
-"""Encodes and decodes the journal file of a replica.
+"""Encodes and decodes a replica's journal file.
 
-The parts of the file begin at these offsets::
+The sections of the file start at these offsets::
 
-    0      magic, with the version of this format
-    64     length and CRC-32 of the header, and the header: identity and incarnation (msgpack)
-    4096   how many bytes of the file are known to be on disk, and a CRC-32: the *mark*
-    8192   entries, one after the other: length, CRC-32 of length and bytes, bytes (msgpack)
+    0      magic string, including the format version
+    64     the header's length and CRC-32, and the header: identity and incarnation (msgpack)
+    4096   the *mark*: the number of bytes that are known to be on disk, and a CRC-32
+    8192   consecutive entries: length, CRC-32 of the length and data, data (msgpack)
 
-The parts are on separate pages, so that writing the mark cannot tear the header, nor an append
-the mark. The mark is one write within a sector, after each synchronisation and before any reply.
+The sections are on separate pages, so that writing the mark cannot tear the header, and an append
+cannot tear the mark. The mark is updated with a single write within one sector, after each sync and
+before any reply.
 
-**A torn tail or damage?** Reading ends at the first incomplete entry. If it is at or behind the
-mark, it was never synchronised and no reply relied on it: it is a torn tail, and the entries
-before it are the journal. If it is before the mark, an entry that others may rely on is lost: the
-journal is damaged, and the whole memory is lost.
+**Torn tail or corruption?** Reading stops at the first incomplete entry. If that entry is at or
+after the mark, it was never synced and no reply relied on it. It is a torn tail, and the preceding
+entries form the journal. If the entry is before the mark, other nodes might rely on it, so the
+journal is corrupt and the replica's entire state is lost.
 
-The mark itself is not synchronised. A killed process loses none of it, but a power cut can set it
-back by one synchronisation. So one kind of damage looks like a torn tail: damage to exactly the
-last write before a power cut.
+The mark itself is not synced. It survives a killed process, but a power cut can roll it back by one
+sync. One kind of corruption is therefore mistaken for a torn tail: corruption of the very last
+write before a power cut.
 """
 
 from __future__ import annotations
@@ -39,31 +40,32 @@ MARK_AT = 4096
 ENTRIES_AT = 8192
 _FRAME = Struct("<II")  # length, CRC-32
 _LENGTH = Struct("<I")
-_MARK = Struct("<QI")  # bytes, CRC-32 of the eight bytes before
+_MARK = Struct("<QI")  # synced size, CRC-32 of that size
 _encoder = msgspec.msgpack.Encoder()
 
 
 class JournalHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The replica's identity, and the last incarnation of its node."""
+    """The header of a journal: the replica's identity, and its node's latest incarnation."""
 
     identity: int
     incarnation: int
 
 
 class DamagedJournal(Exception):
-    """Bytes that were known to be on disk are missing or wrong."""
+    """Journal data that was known to be on disk is missing or corrupt."""
 
 
 class JournalContents(NamedTuple):
-    """The content of a journal, without a torn end of ``cut_bytes``."""
+    """A decoded journal. ``cut_bytes`` is the size of the torn tail that was discarded."""
 
     header: JournalHeader
-    held: tuple[Held, ...]  # the last entry of each name
+    # The latest entry for each record name.
+    held: tuple[Held, ...]
     cut_bytes: int
 
 
 def encode_start(header: JournalHeader) -> bytes:
-    """All bytes before the entries, except the mark."""
+    """Encode the part of a journal that precedes the entries, leaving the mark blank."""
     start = bytearray(ENTRIES_AT)
     start[: len(MAGIC + VERSION)] = MAGIC + VERSION
     framed = _framed(_encoder.encode(header))
@@ -76,17 +78,17 @@ def encode_entry(held: Held) -> bytes:
 
 
 def encode_mark(size_bytes: int) -> bytes:
-    """The mark, which belongs at ``MARK_AT``."""
+    """Encode the mark that records how much of the journal is synced, to write at ``MARK_AT``."""
     data = _MARK.pack(size_bytes, 0)[: -_LENGTH.size]
     return _MARK.pack(size_bytes, zlib.crc32(data))
 
 
 def decode(data: bytes) -> JournalContents:
-    """Read a journal.
+    """Decode the contents of a journal file.
 
     Raises:
-        DamagedJournal: bytes that were on disk are missing or wrong.
-        ConfigError: another version of map-reduce wrote the journal.
+        DamagedJournal: data that was known to be on disk is missing or corrupt.
+        ConfigError: the journal was written by another version of map-reduce.
     """
     if not data.startswith(MAGIC) or len(data) < ENTRIES_AT:
         raise DamagedJournal("it does not begin like a journal")
@@ -101,7 +103,8 @@ def decode(data: bytes) -> JournalContents:
     try:
         header = msgpack_decoder(JournalHeader).decode(framed)
         held, end = _decode_entries(data)
-    except NOT_DECODABLE as error:  # the checksum is right, but the content is not ours
+    except NOT_DECODABLE as error:
+        # The checksum is valid, but the content is not in the expected format.
         raise DamagedJournal(f"it cannot be decoded: {error}") from error
     if end < size_bytes:
         raise DamagedJournal(f"byte {end} is damaged; {size_bytes} bytes had been written to disk")
@@ -109,7 +112,7 @@ def decode(data: bytes) -> JournalContents:
 
 
 def _decode_entries(data: bytes) -> tuple[dict[str, Held], int]:
-    """The held records, and the end of the last complete entry."""
+    """Return the journal's records by name, and the end offset of the last complete entry."""
     held: dict[str, Held] = {}
     offset = ENTRIES_AT
     while (entry := _unframed(data, offset, len(data))) is not None:
@@ -127,7 +130,7 @@ def _framed(data: bytes) -> bytes:
 
 
 def _unframed(data: bytes, offset: int, end: int) -> bytes | None:
-    """The content of the frame at ``offset``; None if there is no complete one."""
+    """Return the payload of the frame at ``offset``, or None if it is incomplete or corrupt."""
     if offset + _FRAME.size > end:
         return None
     length, checksum = _FRAME.unpack_from(data, offset)

@@ -1,22 +1,23 @@
-"""Defines the lease that lets one master at a time write for a job.
+"""Defines the lease that allows only one master at a time to write a job's state.
 
-The value of a job's record is a :class:`Lease`: an epoch, the master of that epoch, how long
-others should leave it in place, and the payload. The functions here make changes for
-:meth:`~map_reduce.dht.records.paxos.Proposer.compare_and_set`; no decision depends on time.
+The value of a job's record is a :class:`Lease`. It contains an epoch, the master of that epoch, how
+long other nodes should wait before they take over, and a payload. The functions in this module
+build changes for :meth:`~map_reduce.dht.records.paxos.Proposer.compare_and_set`. None of them
+depends on the time.
 
-- **Taking over** raises the epoch by one, and only from the epoch that the candidate saw. Of two
-  candidates, one comes first and the other finds a different epoch. Any node can take over at any
-  time; ``lease_s`` only says how long it should wait. Clocks that differ cost a needless
-  takeover, never two masters that both commit.
-- **Fencing.** A master writes by :func:`fenced` with its epoch, which changes nothing if the
-  record has another epoch. So a paused master that wakes up after a takeover can compute and
-  send, but none of its commits are accepted. The same rule holds outside records: every message
-  of a master carries its epoch, and a node refuses messages with a lower epoch than it has seen.
-- **Other records of the same job** (the shards of its ledger) use the same epoch. Before a new
-  master reads a shard, it *seals* it by :func:`seal_record`, which writes the new epoch there.
-  After that, no older master can write to the shard, so the value that it reads is final.
+- **A takeover** increments the epoch, but only if the epoch is still the one that the candidate
+  saw. If two candidates compete, one wins and the other finds a different epoch. Any node can take
+  over at any time, and ``lease_s`` only says how long it should wait. Clock drift can cause a
+  needless takeover, but never two masters that both commit.
+- **Fencing.** A master writes through :func:`fenced` with its epoch, which has no effect if the
+  record has a different epoch. A paused master that resumes after a takeover can still compute and
+  send messages, but none of its commits are accepted. The same rule applies outside records: every
+  message from a master carries its epoch, and a node rejects epochs below the highest it has seen.
+- **The job's other records** (the shards of its ledger) use the same epoch. Before a new master
+  reads a shard, it *seals* the shard with :func:`seal_record`, which writes the new epoch to it. No
+  earlier master can then write to the shard, so the value that the new master reads is final.
 
-After ``Undecided``, read the record: it names the master.
+After an ``Undecided`` error, read the record to find out who the master is.
 """
 
 from __future__ import annotations
@@ -33,11 +34,13 @@ ValueChange = Callable[[bytes | None], bytes | None]
 
 
 class Lease(msgspec.Struct, frozen=True, array_like=True):
-    """The value of a record that has a master. Epoch 0 is before the first master."""
+    """The value of a record that a master owns. Epoch 0 means that there has been no master yet."""
 
     epoch: int = 0
     master: Member | None = None
-    lease_s: float = 0.0  # after another node sees this version; for liveness only
+    # How long another node should wait after seeing this version before it takes over. This affects
+    # only liveness, not safety.
+    lease_s: float = 0.0
     payload: bytes = b""
 
     def encode(self) -> bytes:
@@ -45,10 +48,10 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, value: bytes | None) -> Lease:
-        """The lease in a record's value; an empty one if the record was never written.
+        """Decode a record's value. Return an empty lease if the record was never written.
 
         Raises:
-            ProtocolError: the value is no lease.
+            ProtocolError: the value is not a lease.
         """
         if value is None:
             return cls()
@@ -59,7 +62,7 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
 
 
 def _changing(change: Callable[[Lease], Lease | None]) -> ValueChange:
-    """The change of a record's value for a change of its lease; None leaves it unchanged."""
+    """Wrap a lease update as an update of the record's bytes. Returning None means no change."""
 
     def change_value(value: bytes | None) -> bytes | None:
         lease = change(Lease.decode(value))
@@ -69,10 +72,10 @@ def _changing(change: Callable[[Lease], Lease | None]) -> ValueChange:
 
 
 def take_over_lease(seen_epoch: int, me: Member, lease_s: Callable[[float], float]) -> ValueChange:
-    """Become the master of epoch ``seen_epoch + 1``, unless the epoch has changed.
+    """Return a change that makes ``me`` the next master, if the epoch is still ``seen_epoch``.
 
     Args:
-        lease_s: returns the length of the new lease, given that of the previous one.
+        lease_s: returns the duration of the new lease, given the duration of the previous lease.
     """
 
     def change(lease: Lease) -> Lease | None:
@@ -86,7 +89,7 @@ def take_over_lease(seen_epoch: int, me: Member, lease_s: Callable[[float], floa
 def fenced(
     epoch: int, payload: Callable[[bytes], bytes], lease_s: float | None = None
 ) -> ValueChange:
-    """Replace the payload and renew the lease if ``epoch`` is still the current one."""
+    """Return a change that updates the payload and renews the lease, if ``epoch`` is current."""
 
     def change(lease: Lease) -> Lease | None:
         if lease.epoch != epoch:
@@ -98,22 +101,23 @@ def fenced(
 
 
 def seal_record(epoch: int, me: Member) -> ValueChange:
-    """Fence off all masters before ``epoch`` from another record of the job."""
+    """Return a change that stops masters older than ``epoch`` from writing to a job's record."""
     return _changing(
         lambda lease: Lease(epoch, me, 0.0, lease.payload) if lease.epoch < epoch else None
     )
 
 
 def write_as_owner(epoch: int, me: Member, payload: bytes) -> ValueChange:
-    """Replace the payload of another record of the job, unless a later master has sealed it.
+    """Return a change that replaces a shard's payload, unless a later master has sealed the shard.
 
-    Only for a master that has read the old payload: it sealed the record, or is the first master.
+    The caller must be a master that knows the old payload, because it either sealed the record or
+    is the job's first master.
     """
     return _changing(lambda lease: Lease(epoch, me, 0.0, payload) if lease.epoch <= epoch else None)
 
 
 def resign_lease(epoch: int, me: Member) -> ValueChange:
-    """Give up the lease, so that other nodes need not wait for its end."""
+    """Return a change that releases the lease, so that other nodes need not wait for its expiry."""
     return _changing(
         lambda lease: (
             Lease(epoch, None, 0.0, lease.payload)
@@ -124,10 +128,11 @@ def resign_lease(epoch: int, me: Member) -> ValueChange:
 
 
 def change_payload(payload: Callable[[bytes], bytes | None]) -> ValueChange:
-    """Change the payload without being the master; None leaves it unchanged.
+    """Return a change that updates the payload without holding the lease.
 
-    For changes that any member of the cluster can make, such as a job's cancellation. The master
-    must keep them when it writes its own payload.
+    If ``payload`` returns None, the record is left unchanged. This is for updates that any member
+    of the cluster can make, such as cancelling a job. The master must preserve such updates when it
+    writes its own payload.
     """
 
     def change(lease: Lease) -> Lease | None:

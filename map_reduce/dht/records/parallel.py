@@ -1,9 +1,10 @@
-"""Sends requests to several peers at the same time, and collects the replies.
+"""Sends requests to several peers concurrently, and collects the replies.
 
-If there is an idle connection to each peer, the calling thread sends all requests, and reads the
-replies as they come. Otherwise the requests run in threads of a pool, at most ``PER_PEER_MAX`` at
-a time for one peer. So a silent peer delays only its own requests. There, a request is not sent
-if the caller no longer waits, unless it should reach all peers, and never after its time is over.
+If there is an idle connection to every peer, the calling thread sends all requests and reads the
+replies as they come in. Otherwise the requests run in a thread pool, with at most ``PER_PEER_MAX``
+concurrent requests per peer, so that an unresponsive peer delays only its own requests. A queued
+request is skipped if its deadline has passed. It is also skipped if the caller has stopped waiting,
+unless the caller wants it delivered to all peers.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ PER_PEER_MAX = 4
 
 
 class ParallelRequester:
-    """Asks many peers at once. Safe to use from many threads.
+    """Sends requests to many peers concurrently. Thread-safe.
 
     Args:
-        name: of the threads.
-        here: an address whose requests this process answers at once, so that a thread would cost
-            more than it saves.
-        place_of: returns where to ask a peer; by default, its address.
+        name: the name of the pool's threads.
+        here: an address whose requests this process handles without blocking. These requests run
+            inline, because a thread would cost more than it saves.
+        place_of: returns the address at which to contact a peer. The default is ``peer.address``.
     """
 
     def __init__(
@@ -55,7 +56,8 @@ class ParallelRequester:
             name, threads_max=threads_max, per_lane_max=lambda peer: PER_PEER_MAX
         )
         self._lock = threading.Lock()
-        self._unread: list[Posted] = []  # whose replies nobody waits for
+        # Requests in flight whose callers have stopped waiting for the replies.
+        self._unread: list[Posted] = []
 
     def ask(
         self,
@@ -65,10 +67,11 @@ class ParallelRequester:
         *,
         for_all: bool = False,
     ) -> dict[P, Message]:
-        """The replies that came before they were enough, complete, or out of time.
+        """Send each peer its message, and return the replies by peer.
 
-        Later replies are dropped. ``for_all``: send all requests, even if there are enough replies
-        already.
+        Return as soon as ``enough`` is satisfied, all peers have responded, or the timeout expires.
+        Later replies are dropped. If ``for_all`` is true, every request is sent even if there are
+        already enough replies.
         """
         collector = _Replies[P](len(messages), enough, timeout_s, for_all=for_all)
         inline: list[LaneCall] = []
@@ -87,15 +90,17 @@ class ParallelRequester:
             for call in inline:
                 call()
             self._read(collector, posted, remote)
-        except BaseException:  # Ctrl-C, too, must not leave connections behind
+        except BaseException:
+            # Do not leak connections, even on Ctrl-C.
             _drop(posted.values())
             raise
         if not collector.wait(timeout_s):
-            self._peers.note_silence(timeout_s)  # the threads that ask notice it later
+            # Report the timeout now, because the pool's threads would detect it only later.
+            self._peers.note_silence(timeout_s)
         return collector.replies
 
     def close(self) -> None:
-        """Send no more requests, and return when the running ones have ended."""
+        """Stop sending requests, and wait for the running requests to finish."""
         self._lanes.close()
         with self._lock:
             unread = self._unread
@@ -109,7 +114,7 @@ class ParallelRequester:
         remote: Mapping[P, tuple[Address, LaneCall]],
         timeout_s: float,
     ) -> bool:
-        """Send each request over an idle connection. False if there was none for a peer."""
+        """Send each request over an idle connection. Return False once a peer has none."""
         self._read_late_replies()
         for peer, (place, _) in remote.items():
             request = self._peers.post(place, messages[peer], timeout_s)
@@ -124,7 +129,7 @@ class ParallelRequester:
         posted: dict[P, Posted],
         remote: Mapping[P, tuple[Address, LaneCall]],
     ) -> None:
-        """Read replies until there are enough, or time is over."""
+        """Read replies in the calling thread until there are enough, or the timeout expires."""
         if not posted:
             return
         poller = select.poll()
@@ -145,7 +150,7 @@ class ParallelRequester:
         posted.clear()
 
     def _read_late_replies(self) -> None:
-        """Read the replies that have come since nobody waits for them, to use their connections."""
+        """Drain the replies that nobody is waiting for, so that their connections can be reused."""
         with self._lock:
             unread = self._unread
             self._unread = []
@@ -166,12 +171,13 @@ class ParallelRequester:
             self._unread += late
 
     def _take(self, collector: _Replies[P], peer: P, request: Posted) -> bool:
-        """Read a reply that has come. False if the connection has ended instead."""
+        """Read a reply and pass it to the collector. Return False if the connection was lost."""
         try:
             collector.take(peer, self._peers.read(request))
         except Unreachable:
             return False
-        except ClusterError:  # another cluster, or nonsense: no answer
+        except ClusterError:
+            # A reply that is invalid or comes from another cluster counts as no reply.
             collector.take(peer, None)
         return True
 
@@ -181,7 +187,8 @@ class ParallelRequester:
         posted: dict[P, Posted],
         remote: Mapping[P, tuple[Address, LaneCall]],
     ) -> None:
-        """Read the replies to posted requests in threads, and send the other requests there."""
+        """Use the thread pool to read replies to posted requests, and to send all other
+        requests."""
         for peer, (place, call) in remote.items():
             request = posted.pop(peer, None)
             if request is not None:
@@ -205,7 +212,8 @@ class ParallelRequester:
             return False
         try:
             reply = self._peers.send(place, message, timeout_s)
-        except ClusterError:  # unreachable, another cluster, or nonsense: no answer
+        except ClusterError:
+            # The peer is unreachable, belongs to another cluster, or sent an invalid reply.
             collector.take(peer, None)
         else:
             collector.take(peer, reply)
@@ -246,7 +254,7 @@ class _Replies(Generic[P]):
 
     @property
     def open(self) -> bool:
-        """Whether requests should still be sent."""
+        """Whether queued requests should still be sent."""
         return (self._for_all or not self.over) and time.monotonic() < self._until_s
 
     def take(self, peer: P, reply: Message | None) -> None:
@@ -261,7 +269,7 @@ class _Replies(Generic[P]):
                 self._changed.notify_all()
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether there were enough replies in time."""
+        """Wait until there are enough replies or none are outstanding. Return False on timeout."""
         with self._changed:
             enough = self._changed.wait_for(lambda: self.over, timeout_s)
             self.over = True

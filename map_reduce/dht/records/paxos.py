@@ -1,73 +1,75 @@
-"""Implements CASPaxos, by which any node changes a record without a leader.
+"""Implements CASPaxos, which lets any node change a record without a leader.
 
-**Acceptors.** For each record, the replica remembers the highest ballot that it promised, and the
-last state that it accepted with its ballot. Three rules are the whole acceptor of single-decree
-Paxos (Lamport, "Paxos Made Simple", section 2.2), applied to a register that is written repeatedly
-(Rystsov, "CASPaxos", section 2.2):
+**Acceptors.** For each record, a replica stores the highest ballot that it has promised, and the
+last state that it accepted, together with that state's ballot. The acceptor consists of the three
+rules of single-decree Paxos (Lamport, "Paxos Made Simple", section 2.2), applied to a register that
+is written repeatedly (Rystsov, "CASPaxos", section 2.2):
 
-1. A request with a ballot below the promised one is refused; the answer names the promised one.
-2. PrepareRecord raises the promise; the answer is the last accepted state.
+1. A request whose ballot is below the promised one is rejected. The reply has the promised ballot.
+2. PrepareRecord raises the promise. The reply has the last accepted state.
 3. AcceptRecord also raises the promise, and replaces the accepted state.
 
-An acceptor ignores configurations, epochs and majorities: proposers count. When it is no longer a
-member of a record, it keeps the record. Its last accepted state then leads a proposer with old
-knowledge to the current members.
+An acceptor knows nothing of configurations, epochs or majorities, because proposers do the
+counting. It keeps a record even after it has ceased to be a member. Its last accepted state can
+then direct a proposer with stale information to the current members.
 
-**Burying.** A deletion is final, so of a record that was certainly deleted, the replica needs to
-remember only that: :meth:`Acceptor.bury`. It then gives one answer to every request about the
-record, and this answer needs no majority. So a replica can bury a record before the others do.
+**Burying.** Deletion is final, so once a record has definitely been deleted, a replica needs to
+store only that fact (:meth:`Acceptor.bury`). It then gives the same reply to every request for the
+record, and this reply needs no majority. A replica can therefore bury a record before others do.
 
-**Persist before reply.** :meth:`Acceptor.handle` changes the memory and returns effects, *to be
-executed in this order*: a :class:`Persist` if anything changed, then a :class:`Reply`. No effect
-may overtake an earlier one of the same replica, not even a reply without a Persist: it can report a
-change that an earlier effect has yet to make durable. If a Persist fails, no Reply may be sent any
-more. The replica must end; its successor starts from the data on disk, or empty with a new
-identity.
+**Persist before reply.** :meth:`Acceptor.handle` updates the in-memory state, and returns effects
+*that must be executed in order*: a :class:`Persist` if anything changed, and then a :class:`Reply`.
+No effect may overtake an earlier effect of the same replica. This includes a reply without a
+Persist, which can reveal a change that an earlier effect has not yet made durable. If a Persist
+fails, no further Reply may be sent. The replica must stop, and its successor starts either from the
+data on disk, or empty with a new identity.
 
 **Proposers.** A record is a CASPaxos register (Rystsov, "CASPaxos: Replicated State Machines
-without logs", arXiv 1802.07000) whose value also names its members, the replicas that decide. A
-change takes two phases::
+without logs", arXiv 1802.07000) whose value also lists its members, which are the replicas that
+vote. A change has two phases::
 
     proposer                       members of the configuration(s)
        ── PrepareRecord(b) ──▶  each promises b, and returns the last state that it accepted
        ◀──── RecordHeld ──────
-    read = the state with the highest ballot among the answers
+    read = the state with the highest ballot among the replies
     new  = change(read)             or read itself: the *identity write*
        ── AcceptRecord(b, new) ─▶  each accepts, unless it has promised a higher ballot
        ◀── RecordAccepted ────
 
 A state is **committed** at b once a majority of each of its configurations has accepted it at b.
-The simulator finds a failure if any of these rules is removed (``docs/internals/records.md`` has
-the examples and the argument):
+The simulator finds a failure if any of the following rules is removed
+(``docs/internals/records.md`` has examples and the safety argument):
 
-1. **Each phase needs a majority of each configuration of the state read, and of the state to be
-   written.** Members that a reply reveals are asked as well. The caller's knowledge of the members
-   only decides which are asked first. If no replica has accepted anything, the members of the birth
-   certificate decide.
-2. **The members change C → (C, C') → C'**, by ordinary writes that each raise the epoch by one, and
-   only **from an epoch that is known to be committed**. A state that was only *seen* may not be. So
-   :meth:`Proposer.reconfigure` begins with an identity write.
-3. **A joint configuration only leads forwards**, to C'. A proposer that wants other members
-   finishes the current change first.
-4. **A ballot's epoch is at least that of the state read.** A proposer that learns of a higher epoch
-   begins again with a ballot of that epoch, which proposers in an older epoch cannot outbid.
-5. **A change with an unknown outcome is searched for before it is made again.** A replica may have
-   accepted it, and a later reader can commit it. Each state carries the ballots of its last
-   versions. A proposer that finds its own there is done; otherwise its old and new writes exclude
-   each other.
-6. **A deletion is final.** A tombstone is a state like any other. One replica that has *buried* the
-   record proves that a tombstone was committed.
-7. **A proposer may write again without the first phase**, at the next *step* of the ballot at which
-   its last write was committed. No other ballot is between the two. So a replica that accepted that
-   write has promised all that the next one needs, and the state read is that write.
-8. **The process that the birth certificate names may write first without the first phase**, once,
-   at the lowest ballot. Below that one nothing can have been accepted.
+1. **Each phase needs a majority of each configuration, both of the state that was read and of the
+   state to be written.** Members that are discovered through a reply are queried as well. The
+   caller's cached members only determine who is queried first. If no replica has accepted anything,
+   the members in the birth certificate decide.
+2. **Members change in the steps C → (C, C') → C'**, through ordinary writes that each increment the
+   epoch, and only **from an epoch that is known to be committed**. A state that was merely *seen*
+   might not be committed, so :meth:`Proposer.reconfigure` starts with an identity write.
+3. **A joint configuration can only move forward**, to C'. A proposer that wants different members
+   must complete the current change first.
+4. **A ballot's epoch is at least the epoch of the state that was read.** A proposer that learns of
+   a higher epoch restarts with a ballot in that epoch, which proposers in older epochs cannot
+   outbid.
+5. **Before retrying a change whose outcome is unknown, the proposer checks whether it took
+   effect.** A replica might have accepted the change, and a later reader can commit it. Each state
+   carries the ballots of its most recent versions. A proposer that finds its own ballot there is
+   done. Otherwise, its old and new writes are mutually exclusive.
+6. **Deletion is final.** A tombstone is a state like any other. A single replica that has *buried*
+   the record proves that a tombstone was committed.
+7. **A proposer may skip the first phase when it writes again**, by using the next *step* of the
+   ballot at which its last write was committed. No other ballot lies between the two. A replica
+   that accepted the last write has thus already made the necessary promise, and that write serves
+   as the state that was read.
+8. **The process named in the birth certificate may skip the first phase for the first write**, only
+   once, and at the lowest ballot. Nothing can have been accepted below that ballot.
 
-If :meth:`Proposer.read` finds one ballot at a majority of each configuration, it needs no second
-phase and writes nothing: that state is committed, and no later one is.
+If :meth:`Proposer.read` finds the same ballot at a majority of each configuration, it skips the
+second phase and writes nothing, because that state is committed and no later state is.
 
-The proposer's procedures yield an ``AskAll`` and receive the replies by replica, or yield a
-:class:`BackOff` and receive ``{}`` after the wait.
+The proposer's procedures either yield an ``AskAll`` and receive the replies by replica, or yield a
+:class:`BackOff` and receive ``{}`` after the delay.
 """
 
 from __future__ import annotations
@@ -103,52 +105,57 @@ from map_reduce.messages.records import (
 T = TypeVar("T")
 
 FORGET_INTERVAL_S = 60.0
-"""How often a node forgets records that were buried long ago."""
+"""Interval at which a node purges the names of records that were deleted long ago."""
 
 WRITERS_MAX = 8
-"""A state names the writers of this many of its last versions."""
+"""Number of recent versions for which a record's state stores the writer's ballot."""
 
 HINTS_MAX = 10_000
-"""Records whose members a proposer remembers: the last ones used."""
+"""Maximum number of records whose members a proposer caches. The least recently used go first."""
 
 OWN_WRITES_MAX = 256
-"""Records for which a proposer remembers its last write: the last ones written."""
+"""Maximum number of records for which a proposer caches its last write. The oldest go first."""
 
 BEGUN_MAX = 10_000
-"""Records that a process began by rule 8 and that are not buried. At this number it uses the first
-phase again."""
+"""Maximum number of unburied records whose first write skipped the prepare phase (rule 8).
+
+Once a process reaches this limit, it runs the prepare phase for new records too.
+"""
 
 ASKED_MAX = 32
-"""Replicas that are asked first, at most."""
+"""Maximum number of replicas in a record's hint, which a proposer contacts first."""
 
 ROUNDS_MAX = 4
-"""How often a ballot's first phase can be extended by members that the change adds. Two are usual;
-more are needed only if the new members' states change what is read."""
+"""Maximum number of rounds in one prepare phase, which is extended if a change adds members.
+
+Two rounds are usually enough. More are needed only if the new members report a newer state.
+"""
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
-    """The state of one record at one replica. This is the entry that the journal stores."""
+    """An acceptor's Paxos state for one record. It is also the format of a journal entry."""
 
     name: str
     promised: Ballot = NO_BALLOT
     accepted: Ballot = NO_BALLOT
-    state: RecordState | None = None  # None while ``accepted`` is NO_BALLOT
-    buried_s: int = 0  # when (seconds since 1970); then nothing else is held
+    state: RecordState | None = None  # None if ``accepted`` is NO_BALLOT
+    # The Unix time at which the record was buried, or 0. A buried entry keeps no other state.
+    buried_s: int = 0
 
     @property
     def is_nothing(self) -> bool:
-        """Whether it is equivalent to no entry at all."""
+        """Whether this entry has only default values, and is thus equivalent to having no entry."""
         return self == Held(self.name)
 
 
 class Persist(NamedTuple):
-    """Make ``held`` durable in place of the record's earlier entry."""
+    """An effect that durably stores ``held``, replacing the record's previous entry."""
 
     held: Held
 
 
 class Reply(NamedTuple):
-    """Answer the request that was handled."""
+    """An effect that sends the response to the request that the acceptor has just handled."""
 
     message: Message
 
@@ -157,14 +164,15 @@ ReplicaEffect = Persist | Reply
 
 
 class Acceptor:
-    """Keeps the records of one replica, and answers requests.
+    """The Paxos acceptor, which holds one replica's records and responds to proposers.
 
-    Not thread-safe: the caller executes one request's effects, or queues them in order, before
-    it handles the next request.
+    This class is not thread-safe. The caller must execute a request's effects, or queue them in
+    order, before it handles the next request.
 
     Args:
-        me: has the identity that was found with ``held``, or a new one if nothing was found.
-        held: the records on disk.
+        me: this replica. Its identity must be the one stored with ``held``, or new if there is
+            none.
+        held: the records that were loaded from disk.
     """
 
     def __init__(self, me: Replica, held: Iterable[Held] = ()) -> None:
@@ -176,11 +184,11 @@ class Acceptor:
                 self._unburied.add(entry.name)
 
     def held(self, name: str) -> Held:
-        """The current knowledge of a record, durable or not."""
+        """Return the acceptor's current entry for a record, which might not be durable yet."""
         return self._held.get(name) or Held(name)
 
     def handle(self, message: Message) -> tuple[ReplicaEffect, ...] | None:
-        """The effects of a request, in order; None if the message is not about records."""
+        """Handle a record request, and return its effects in order, or None for other messages."""
         if not isinstance(message, GetRecord | PrepareRecord | AcceptRecord):
             return None
         if message.identity != self.me.identity:
@@ -199,24 +207,24 @@ class Acceptor:
         return (*self._replaced(held, new), Reply(RecordAccepted()))
 
     def all_entries(self) -> tuple[Held, ...]:
-        """The current knowledge of every record."""
+        """Return the acceptor's current entries for all records."""
         return tuple(self._held.values())
 
     def bury(self, name: str, now_s: int) -> tuple[Persist, ...]:
-        """Remember only that the record was deleted.
+        """Discard a deleted record's state, and keep only the fact that it was deleted.
 
-        Call this only after reading a *committed* tombstone: an unfinished deletion may never
-        happen.
+        Call this only after reading a *committed* tombstone, because an unfinished deletion might
+        never take effect.
         """
         return self._put(Held(name, buried_s=max(1, now_s)))
 
     def bury_job(self, job_id: str, now_s: int) -> tuple[Persist, ...]:
-        """:meth:`bury` all records of a job that are not buried yet."""
+        """Call :meth:`bury` for each of a job's records that is not buried yet."""
         names = self._unburied.of_job(job_id)
         return tuple(effect for name in names for effect in self.bury(name, now_s))
 
     def forget(self, name: str) -> tuple[Persist, ...]:
-        """Forget a record that was buried long ago."""
+        """Remove the last trace of a buried record. Records that are not buried are unaffected."""
         return self._put(Held(name)) if self.held(name).buried_s else ()
 
     def _put(self, new: Held) -> tuple[Persist, ...]:
@@ -231,16 +239,17 @@ class Acceptor:
 
     def _replaced(self, old: Held, new: Held) -> tuple[Persist, ...]:
         if (old.promised, old.accepted) == (new.promised, new.accepted):
-            return ()  # a repetition
+            # This is a duplicate request, so there is nothing new to persist.
+            return ()
         return self._put(new)
 
 
 def find_recorded_address(identity: int, entries: Iterable[Held]) -> Address | None:
-    """The address under which records know a replica, if it holds any.
+    """Return the address that the stored records list for a replica, or None if none list it.
 
-    Replicas are identified by a number that is stored beside their records. The address in a record
-    only says where to ask first. It stays until the record's members change, even if the replica
-    has moved.
+    A replica is identified by a number that is stored alongside its records. The address in a
+    record only says where to try first. It stays the same until the record's members change, even
+    if the replica has moved.
     """
     addresses = Counter(
         member.address
@@ -253,9 +262,9 @@ def find_recorded_address(identity: int, entries: Iterable[Held]) -> Address | N
 
 
 class RecordWasBuried(Exception):
-    """A replica has buried the record: it was deleted, and cannot change any more.
+    """Raised when a replica reports that a record has been permanently deleted.
 
-    ``wrote``: this call had sent a write before, which may have taken effect.
+    ``wrote`` is true if the current call had already sent a write, which might have taken effect.
     """
 
     def __init__(self, *, wrote: bool = False) -> None:
@@ -264,26 +273,30 @@ class RecordWasBuried(Exception):
 
 
 StateChange = Callable[[RecordState], RecordState | None]
-"""Turns the state read into the state to write, or None to leave it. The proposer sets version and
-writers. It can be called several times, so it must have no side effects."""
+"""A function that maps a record's current state to its new state, or to None for no change.
+
+The proposer fills in the version and writers. The function can be called several times, so it must
+have no side effects.
+"""
 
 
 class ChangeOutcome(NamedTuple):
-    """The outcome of an attempt to change a record: ``state`` is committed."""
+    """The committed state of a record after an attempt to change it."""
 
     state: RecordState
-    changed: bool  # by this call, which wrote ``state``
+    # True if this call wrote ``state``.
+    changed: bool
 
 
 class MembersHint(NamedTuple):
-    """The members that a record last had, as far as the proposer knows."""
+    """A proposer's cached information about a record's latest epoch and members."""
 
     epoch: int = 0
     members: Config = ()
 
 
 class OwnWrite(NamedTuple):
-    """A write of this proposer that was committed. No later one has begun."""
+    """This proposer's latest committed write to a record, kept until its next write starts."""
 
     ballot: Ballot
     state: RecordState
@@ -293,15 +306,15 @@ HeldAnswers = dict[Replica, RecordHeld]
 
 
 class Proposer:
-    """Reads and changes records, for one process.
+    """The Paxos proposer, which reads and changes records on behalf of one process.
 
-    Not thread-safe: the caller holds one lock around each step of a procedure, and releases it
-    while replicas are asked. Many procedures can be under way at once.
+    This class is not thread-safe. The caller must hold a lock during each step of a procedure, and
+    release the lock while it waits for replicas. Many procedures can be in progress concurrently.
 
     Args:
-        me: address and incarnation of this process. Ballots contain them, so no other process may
-            ever have the same.
-        attempts_max: ballots that one call can prepare before it gives up.
+        me: this process's address and incarnation. They are part of each ballot, so no other
+            process may ever use the same values.
+        attempts_max: maximum number of ballots that one call prepares before it fails.
     """
 
     def __init__(self, me: Member, *, attempts_max: int = 10) -> None:
@@ -309,15 +322,17 @@ class Proposer:
         self._attempts_max = attempts_max
         self._number = 0
         self._known: dict[str, MembersHint] = {}
-        self._names = NamesByJob()  # names of the known records
+        # The keys of ``_known``, indexed by job.
+        self._names = NamesByJob()
         self._own: dict[str, OwnWrite] = {}
-        self._begun: set[str] = set()  # records that were begun by rule 8
+        # Records for which this process has already skipped the first prepare phase (rule 8).
+        self._begun: set[str] = set()
 
     def read(self, record: Record) -> RecordProcedure[RecordState]:
-        """The committed state. A record never written has version 0 and the value None.
+        """Return a record's committed state. An unwritten record has version 0 and the value None.
 
         Raises:
-            Unreachable: no majority of the members answers.
+            Unreachable: no majority of the members responds.
         """
         try:
             return (yield from self._read(record))
@@ -336,13 +351,13 @@ class Proposer:
     def compare_and_set(
         self, record: Record, change: Callable[[bytes | None], bytes | None]
     ) -> RecordProcedure[ChangeOutcome]:
-        """Set the value to ``change(value)``, or leave it if that is None.
+        """Set a record's value to ``change(value)``, or leave it unchanged if that returns None.
 
-        ``change`` can be called several times, but takes effect once or not at all.
+        ``change`` can be called several times, but takes effect at most once.
 
         Raises:
-            Unreachable: no majority of the members answers; nothing was changed.
-            Undecided: the change may take effect, now or later; read before you retry.
+            Unreachable: no majority of the members responds, and nothing was changed.
+            Undecided: the change might take effect, now or later. Read the record before retrying.
             Refused: the record was deleted.
         """
 
@@ -364,7 +379,7 @@ class Proposer:
         return outcome
 
     def delete(self, record: Record) -> RecordProcedure[None]:
-        """Leave a tombstone, which is final. Deleting twice has no further effect.
+        """Permanently delete a record by writing a tombstone. This operation is idempotent.
 
         Raises:
             Unreachable, Undecided: see :meth:`compare_and_set`.
@@ -381,12 +396,13 @@ class Proposer:
             return
 
     def reconfigure(self, record: Record, members: Config) -> RecordProcedure[RecordState]:
-        """Replace the members. If another node's change is half done, finish that one first.
+        """Replace a record's members, after completing any change that another node left
+        unfinished.
 
         Raises:
-            Refused: another node changed the members at the same time and came first.
-            Unreachable, Undecided: see :meth:`compare_and_set`. The record still works; the next
-                reconfiguration finishes this one.
+            Refused: another node changed the members concurrently, and won.
+            Unreachable, Undecided: see :meth:`compare_and_set`. The record remains usable, and the
+                next reconfiguration completes this one.
         """
         if not members or len(set(members)) != len(members):
             raise Refused(f"record {record.name} cannot be decided by {_names(members)}")
@@ -405,28 +421,28 @@ class Proposer:
         return state
 
     def known(self, record: Record) -> MembersHint:
-        """The members that this proposer last saw: a hint."""
+        """Return the record's members as this proposer last saw them, which might be stale."""
         return self._known.get(record.name) or MembersHint(0, record.members)
 
     def hint(self, record: Record, members: Config) -> None:
-        """Ask ``members`` first if nothing better is known. The hint can be wrong."""
+        """Suggest members to contact first if none are cached. A wrong hint is harmless."""
         known = self._known.get(record.name) or MembersHint()
         self._remember(record, known._replace(members=known.members or members))
 
     def also_ask(self, record: Record, replicas: Config) -> None:
-        """Also ask ``replicas``, since the known members do not answer. The hint can be wrong."""
+        """Add replicas to contact if the known members do not respond. A wrong hint is harmless."""
         known = self.known(record)
         both = distinct_members([replicas, known.members])
         self._remember(record, known._replace(members=both[:ASKED_MAX]))
 
     def forget(self, record: Record) -> None:
-        """Drop the hint, because this process no longer uses the record."""
+        """Discard the cached state of a record that this process no longer uses."""
         self._known.pop(record.name, None)
         self._own.pop(record.name, None)
         self._names.discard(record.name)
 
     def forget_job(self, job_id: str) -> None:
-        """Drop what is known of all records of a job, which are buried."""
+        """Discard the cached state of all records of a job, once these records are buried."""
         self._begun.discard(job_id)
         for name in self._names.of_job(job_id):
             self._names.discard(name)
@@ -434,17 +450,18 @@ class Proposer:
             del self._known[name]
 
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
-        """Commit the state that is read before a change builds on it (rule 2)."""
+        """Commit and return the current state, so that a reconfiguration can build on it (rule
+        2)."""
         return (yield from self._change(record, lambda state: None)).state
 
     def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
-        """The next configuration after a joint one (rule 3)."""
+        """Return the configuration that must follow a joint configuration (rule 3)."""
         return (joint.configs[1],)
 
     def _move(
         self, record: Record, committed: RecordState, configs: tuple[Config, ...]
     ) -> RecordProcedure[RecordState]:
-        """One step of C → (C, C') → C', from a committed epoch to the next."""
+        """Perform one step of C → (C, C') → C', from a committed epoch to the next epoch."""
 
         def moved(state: RecordState) -> RecordState | None:
             if state.epoch != committed.epoch:
@@ -460,8 +477,9 @@ class Proposer:
         return outcome.state
 
     def _change(self, record: Record, change: StateChange) -> RecordProcedure[ChangeOutcome]:
-        """Commit ``change`` of the current state, or the current state itself."""
-        sent_writes: dict[Ballot, RecordState] = {}  # sent out by this call, outcome unknown
+        """Commit the result of ``change``, or the current state if ``change`` returns None."""
+        # The writes that this call has sent, and whose outcome is still unknown.
+        sent_writes: dict[Ballot, RecordState] = {}
         try:
             return (yield from self._attempt(record, change, sent_writes))
         except RecordWasBuried:
@@ -484,7 +502,8 @@ class Proposer:
                 if (yield from self._accept(record, ballot, read, new)):
                     return outcome
             elif self.known(record).epoch > epoch:
-                continue  # only the epoch was old: no other proposer is in the way
+                # Our epoch was stale, which does not indicate contention, so do not back off.
+                continue
             backed_off += 1
             yield BackOff(backed_off)
         members = _names(self.known(record).members)
@@ -501,8 +520,9 @@ class Proposer:
     def _write_at_once(
         self, record: Record, change: StateChange, sent_writes: dict[Ballot, RecordState]
     ) -> RecordProcedure[ChangeOutcome | None]:
-        """Write in one round trip by rule 7 or 8; None if that is impossible or failed."""
-        own = self._own.pop(record.name, None)  # each step is used once
+        """Try to write in one round trip (rules 7 and 8). Return None if that does not succeed."""
+        # Remove the cached write, because each step of a ballot may be used only once.
+        own = self._own.pop(record.name, None)
         if own is not None:
             read = own.state
             ballot = self._next_step(own.ballot)
@@ -530,7 +550,11 @@ class Proposer:
         change: StateChange,
         sent_writes: dict[Ballot, RecordState],
     ) -> RecordProcedure[tuple[RecordState, RecordState, ChangeOutcome] | None]:
-        """Phase 1: the state read, the state to write, and the outcome if that commits; or None."""
+        """Run the prepare phase, and return None if it fails.
+
+        Otherwise return the state that was read, the state to write, and the outcome to report if
+        that write commits.
+        """
         answers: HeldAnswers = {}
         extra_configs: tuple[Config, ...] = ()
         for _ in range(ROUNDS_MAX):
@@ -550,7 +574,7 @@ class Proposer:
     def _found_own(
         self, record: Record, sent_writes: dict[Ballot, RecordState], read: RecordState
     ) -> RecordState | None:
-        """The state that an earlier attempt wrote, if the state read builds on it (rule 5)."""
+        """Return an earlier attempt's write if the state that was read builds on it (rule 5)."""
         for ballot, state in sent_writes.items():
             since = read.version - state.version
             if since >= len(read.writers):
@@ -565,7 +589,7 @@ class Proposer:
     def _accept(
         self, record: Record, ballot: Ballot, read: RecordState, new: RecordState
     ) -> RecordProcedure[bool]:
-        """Phase 2: whether ``new`` is certainly committed."""
+        """Run the accept phase, and return whether ``new`` is definitely committed."""
         configs = self._deciding(read) + self._deciding(new)
 
         def enough(replies: Replies) -> bool:
@@ -592,7 +616,8 @@ class Proposer:
 
     def _note_own(self, record: Record, write: OwnWrite) -> None:
         own = self._own.pop(record.name, write)
-        if write.state.epoch <= write.ballot.epoch:  # rule 4
+        # By rule 4, the ballot can be reused only if its epoch is at least the state's epoch.
+        if write.state.epoch <= write.ballot.epoch:
             self._own[record.name] = max(own, write, key=lambda candidate: candidate.ballot)
         if len(self._own) > OWN_WRITES_MAX:
             del self._own[next(iter(self._own))]
@@ -604,10 +629,11 @@ class Proposer:
         answers: HeldAnswers,
         extra_configs: tuple[Config, ...],
     ) -> RecordProcedure[bool]:
-        """Fill ``answers`` until it is a quorum of its latest state's configurations and of
-        ``extra_configs``.
+        """Query replicas and add their replies to ``answers``, until these form a quorum.
 
-        With a ballot, the replicas promise it. False: refused, unanswered, or of an old epoch.
+        The quorum must cover the latest state's configurations and ``extra_configs``. If a ballot
+        is given, the replicas are asked to promise it. Return False if the ballot was rejected or
+        has a stale epoch, or if too few replicas responded.
         """
 
         def deciding(known: HeldAnswers) -> tuple[Config, ...]:
@@ -622,7 +648,8 @@ class Proposer:
                 return True
             if not all(replica in replicas_to_ask for replica in distinct_members(configs)):
                 return True
-            # A replica that has lost its memory does not count here: others can name more members.
+            # Count only conflicts as rejections. A replica that has lost its state is ignored here,
+            # because the other replicas can still reveal more members.
             outbid = [r for r, reply in replies.items() if isinstance(reply, RecordConflict)]
             return not may_become_quorum(outbid, configs)
 
@@ -653,8 +680,8 @@ class Proposer:
             replicas_to_ask |= dict.fromkeys(unasked)
 
     def _latest(self, record: Record, answers: HeldAnswers) -> tuple[Ballot, RecordState]:
-        """Return the state accepted at the highest ballot; the initial state if none was
-        accepted."""
+        """Return the highest accepted ballot and its state, or the initial state if there is
+        none."""
         accepted = NO_BALLOT
         state = record.initial_state
         for reply in answers.values():
@@ -664,7 +691,7 @@ class Proposer:
         return accepted, state
 
     def _is_stale(self, record: Record, ballot: Ballot | None, answers: HeldAnswers) -> bool:
-        """Whether the ballot's epoch is older than that of the latest state (rule 4)."""
+        """Return whether the ballot's epoch is older than the latest state's epoch (rule 4)."""
         return ballot is not None and self._latest(record, answers)[1].epoch > ballot.epoch
 
     def _next_ballot(self, epoch: int) -> Ballot:
@@ -680,7 +707,8 @@ class Proposer:
             self._remember(record, MembersHint(state.epoch, members))
 
     def _learn_conflicts(self, record: Record, replies: Replies) -> None:
-        """Learn the higher ballots of other proposers, to outbid them next time."""
+        """Record the higher ballots of competing proposers, so that the next ballot outbids
+        them."""
         for reply in replies.values():
             if isinstance(reply, RecordConflict):
                 self._number = max(self._number, reply.promised.number)
@@ -698,7 +726,7 @@ class Proposer:
             self._names.discard(oldest)
 
     def _deciding(self, state: RecordState) -> tuple[Config, ...]:
-        """The configurations that must each have a majority (rule 1)."""
+        """Return the configurations in each of which a state needs a majority (rule 1)."""
         return state.configs
 
     def _is_quorum(self, agreeing: Collection[Replica], configs: tuple[Config, ...]) -> bool:
@@ -741,13 +769,14 @@ Replies = dict[Replica, Message]
 
 
 class BackOff(NamedTuple):
-    """Another proposer was in the way: wait for a random time, longer with each ``attempt``.
+    """An effect that waits for a random time after a failed attempt, such as a ballot conflict.
 
-    The core has neither a clock nor random numbers. A good wait is drawn evenly from 0 to a few
-    round trips times 2^attempt, and at most about a second.
+    The protocol code has no clock or random numbers, so the driver chooses the delay. A good delay
+    is uniformly distributed between 0 and a few round trips times 2^attempt, capped at about a
+    second.
     """
 
-    attempt: int  # from 1
+    attempt: int  # starts at 1
 
 
 RecordProcedure = Generator[AskAll | BackOff, Replies, T]

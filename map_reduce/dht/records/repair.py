@@ -1,12 +1,13 @@
-"""Runs the rounds in which a node repairs the records that it holds.
+"""Runs the periodic rounds in which a node repairs its records.
 
 Each round checks which other members are present, moves records away from lost members, and buries
-records that were deleted a day ago. A node in the ring that does not answer does not count as gone,
-because others may still reach it. Each round is bounded in work and time, so that all records get
-their turn, and a node that shares many records with a dead one does not flood the others. It is
-written as steps (``dht/records/effects.py``), which the simulator of records also runs.
+records that were deleted a day ago. An unresponsive node does not count as gone while it is in the
+ring, because others might still be able to reach it. Each round is limited in work and time, so
+that every record gets a turn, and so that a node that shares many records with a dead peer does not
+flood the others. A round is written as a procedure (``dht/records/effects.py``), which the record
+simulator also runs.
 
-One thread runs the rounds. The decisions are made in ``repair_plan.py`` and ``tombstones.py``.
+A single thread runs the rounds. ``repair_plan.py`` and ``tombstones.py`` make the decisions.
 """
 
 from __future__ import annotations
@@ -49,25 +50,25 @@ log = logging.getLogger("map_reduce.records.repair")
 STEP_S_MAX = 2.0
 
 PAUSE_S = 0.02
-"""Between two records that are moved or read: at most 50 a second."""
+"""Delay after each record that is moved or read, which limits repair to 50 records per second."""
 
 WITHIN_S = 4.0
 LEAVE_WITHIN_S = 1.0
 
 PROBE_AGE_S_MAX = 30.0
-"""After this time, a node in the ring is asked again whether it is still the same replica."""
+"""Seconds after which a node in the ring is probed again, to confirm its replica's identity."""
 
 PROBES_MAX = 64
 
 
 def forget_expired_names(own: RepairableReplica, names_max: int) -> None:
-    """Forget the buried names that need not be remembered any longer."""
+    """Purge the names of buried records that are too old, or that exceed ``names_max``."""
     for name in find_expired_names(own.all_entries(), int(time.time()), names_max):
         own.forget(name)
 
 
 class RepairableReplica(Protocol):
-    """The part of the node's ``OwnReplica`` that is used here."""
+    """The subset of the ``LocalReplica`` interface that record repair uses."""
 
     me: Replica
     leaving: bool
@@ -83,12 +84,13 @@ class RecordRepair:
     """Replaces the lost members of a node's records, and buries deleted records.
 
     Args:
-        carry_out: executes the effects of the steps, in this thread.
+        carry_out: executes an effect in the calling thread.
         ring: returns the last known members of the ring.
-        members_max: how many members a record should have.
-        gone_after_s: how long a replica must have been away.
-        place_of: returns a replica's last known address; FindReplicas updates it.
-        nodes_expected: returns how many nodes the ring should have. With fewer, no record shrinks.
+        members_max: the number of members that a record should have.
+        gone_after_s: how long a replica must be absent before it is replaced.
+        place_of: returns a replica's last known address, which FindReplicas updates.
+        nodes_expected: returns how many nodes the ring should have. While it has fewer, no record's
+            configuration shrinks.
     """
 
     def __init__(
@@ -123,13 +125,14 @@ class RecordRepair:
             own.me, clock.now_s, rng.random, members_max=members_max, turn_s=turn_s
         )
         self._tombstones = TombstoneChecks(clock.now_s, rng.random)
-        self._last_probes: dict[Replica, tuple[Member, float]] = {}  # of replicas in the ring
+        # For each replica whose node is in the ring: that node, and when it last responded.
+        self._last_probes: dict[Replica, tuple[Member, float]] = {}
         self._stop = threading.Event()
         self._next_forget_s = clock.now_s() + FORGET_INTERVAL_S
         self.interval_s = min(2.0, gone_after_s / 6)
 
     def step(self) -> None:
-        """Run one round. Only one thread calls this."""
+        """Run one round of record repair. Only one thread may call this method."""
         perform(self.steps(), self._execute)
 
     def steps(self) -> RecordSteps[None]:
@@ -139,7 +142,8 @@ class RecordRepair:
         ring = {member.address: member for member in self._ring()}
         yield from self._probe_members(entries, ring)
         self._tombstones.keep(entry.name for entry in entries)
-        needed: dict[tuple[Config, ...], bool] = {}  # many records have the same members
+        # Cache the decision by configuration, because many records have the same members.
+        needed: dict[tuple[Config, ...], bool] = {}
         for entry in entries:
             if self._stop.is_set() or self._clock.now_s() >= until_s:
                 break
@@ -155,7 +159,7 @@ class RecordRepair:
             forget_expired_names(self._own, self._buried_max)
 
     def stop(self) -> None:
-        """Make a running step end soon."""
+        """Ask the running repair round to stop as soon as possible."""
         self._stop.set()
 
     def _probe_members(
@@ -164,7 +168,8 @@ class RecordRepair:
         self._tracker.begin_round()
         me = self._own.me
         now_s = self._clock.now_s()
-        co_members: dict[Replica, None] = {}  # in a fixed order
+        # A dict serves as a set with a deterministic order.
+        co_members: dict[Replica, None] = {}
         for configs in dict.fromkeys(
             entry.state.configs for entry in entries if entry.state is not None
         ):
@@ -184,9 +189,12 @@ class RecordRepair:
             if responder is not None and responder.identity == replica.identity:
                 self._tracker.saw(replica, away=place != replica.address)
             elif responder is not None and responder.address == replica.address:
-                self._tracker.saw(responder)  # a new replica started there: the old memory is lost,
-                displaced = True  # unless it has moved
-            elif responder is not None:  # another node has its address now
+                # A new replica has started at this address, so the old replica has either lost its
+                # state or moved.
+                self._tracker.saw(responder)
+                displaced = True
+            elif responder is not None:
+                # Another node has taken over the replica's address.
                 self._tracker.missed(replica.address)
                 displaced = True
             elif place not in ring or replica in responders:  # away, or its node keeps no records
@@ -198,7 +206,8 @@ class RecordRepair:
             entry: probe for entry, probe in self._last_probes.items() if entry in co_members
         }
         if displaced:
-            yield FindReplicas(tuple(ring.values()))  # they can be at other addresses
+            # The missing replicas might have restarted at other addresses.
+            yield FindReplicas(tuple(ring.values()))
 
     def _is_fresh(self, replica: Replica, ring: dict[Address, Member], now_s: float) -> bool:
         member, seen_s = self._last_probes.get(replica, (None, 0.0))
@@ -224,7 +233,7 @@ class RecordRepair:
             self._planner.failed(held.name)
 
     def _candidates(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[Config]:
-        """Live replicas, from the record's place on the ring on."""
+        """Return live replicas that could become members, clockwise from the record's position."""
         assert held.state is not None
         line = yield FindOwners(identifier_of(names.job_of(held.name)))
         count = self._members_max + len(distinct_members(held.state.configs))
@@ -236,7 +245,8 @@ class RecordRepair:
         )
         replicas = yield FindReplicas(members)
         candidates = [replicas[member] for member in members if member in replicas]
-        responders = yield ProbeReplicas(candidates)  # the others are about to leave
+        # Probe the candidates to filter out replicas that are about to leave.
+        responders = yield ProbeReplicas(candidates)
         return tuple(replica for replica in candidates if responders.get(replica) == replica)
 
     def _reconfigure(self, held: Held, members: Config) -> RecordSteps[bool]:
@@ -254,9 +264,10 @@ class RecordRepair:
         return True
 
     def leave(self, within_s: float) -> None:
-        """Hand this node's memberships to other nodes, as far as time and nodes allow.
+        """Move this node's records to other nodes, as far as time and the available nodes allow.
 
-        Call this after the last step. From then on, no other node chooses this one as a member.
+        Call this after the last repair round. From then on, other nodes do not choose this node as
+        a member.
         """
         perform(self._leave(within_s), self._execute)
 
@@ -281,7 +292,8 @@ class RecordRepair:
                 continue
             members = next_config(state.configs[-1], [me], candidates, self._members_max)
             if me not in members and not (yield from self._reconfigure(held, members)):
-                return  # the others are leaving too, or there is no majority
+                # The other nodes are leaving too, or there is no majority.
+                return
 
     def _bury(self, held: Held) -> RecordSteps[None]:
         assert held.state is not None

@@ -1,25 +1,26 @@
-"""Decides when a record's lost members are replaced, and by which replicas.
+"""Decides when a record's lost members are replaced, and which replicas replace them.
 
 A record has no leader. Each current member regularly checks whether another member is gone, and
-replaces it by :meth:`Proposer.reconfigure`: identity write, joint configuration, final one. Several
-members can do this at once without harm, but they waste each other's time. So they take turns: the
-first member that is not gone starts, and the next one follows later if work remains. Each waits for
-a random part of its turn. A member also finishes a change that another one left half done.
+replaces it with :meth:`Proposer.reconfigure`, which performs an identity write, and then writes the
+joint and the final configuration. Concurrent attempts are safe but waste time, so members take
+turns. The first member that is not gone starts, and the next one follows later if work remains.
+Each member also waits for a random fraction of its turn. A member completes any change that another
+member left unfinished.
 
-A replica counts as **gone** (:class:`ReplicaTracker`) if
+A replica counts as **gone** (:class:`ReplicaTracker`) if either of the following holds:
 
-- another replica has started at its address and answers there: the old one's memory is lost;
-- or for ``gone_after_s``, it has not been in the ring, or its node has answered that it keeps no
-  records.
+- a different replica responds at its address, which means that the old replica's state is lost;
+- for ``gone_after_s``, its node has been absent from the ring or has reported storing no records.
 
-This is a guess, as always between computers. A wrong one costs a needless replacement: the replica
-is then a former member with old knowledge, which is harmless.
+Like all failure detection, this is a guess. A wrong guess only costs a needless replacement. The
+replica then becomes a former member with stale state, which is harmless.
 
-Without new candidates, gone members stay, and count again if they return. A record shrinks only if
-the ring expects no node back: a member that never returns only makes the majority harder to reach.
-It grows up to ``members_max`` as soon as there are nodes, so a record created on a ring of one
-survives its first node. It grows and shrinks to odd numbers: four members tolerate no more losses
-than three, and cost one more request.
+If there are no new candidates, gone members stay in the configuration, and count again if they
+return. A configuration shrinks only if the ring expects no node to return, because a member that
+never returns only makes a majority harder to reach. It grows up to ``members_max`` as soon as nodes
+are available, so a record that was created in a one-node ring can outlive that node. It grows and
+shrinks to odd sizes, because four members tolerate no more failures than three, and cost one more
+request.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ class ReplicaTracker:
     """Tracks which of the replicas that share records with this node are gone.
 
     Args:
-        now_s: monotonic seconds.
-        pause_s_max: after a longer time between two rounds, this node itself was stopped, so the
-            absence of other replicas is counted from the new round on.
+        now_s: returns the monotonic time in seconds.
+        pause_s_max: a longer gap between rounds means that this node itself was suspended. The
+            absence of other replicas is then measured from the new round.
     """
 
     def __init__(
@@ -61,17 +62,18 @@ class ReplicaTracker:
         self._round_began_s = now_s()
         self._identities: dict[Address, int] = {}
         self._unseen_since_s: dict[Address, float] = {}
-        self._away: set[Replica] = set()  # replicas that answer at another address than their first
+        # Replicas that respond at a different address than their recorded one.
+        self._away: set[Replica] = set()
 
     def begin_round(self) -> None:
-        """Begin a round of observations."""
+        """Start a round of probes, resetting the absence timers if this node was suspended."""
         now_s = self._now_s()
         if now_s - self._round_began_s > self._pause_s_max:
             self._unseen_since_s.clear()
         self._round_began_s = now_s
 
     def saw(self, replica: Replica, *, away: bool = False) -> None:
-        """The replica answered as itself; ``away``: at another address than its first."""
+        """Record a replica's response. ``away`` means that it came from a different address."""
         if away:
             self._away.add(replica)
             return
@@ -79,12 +81,13 @@ class ReplicaTracker:
         self._unseen_since_s.pop(replica.address, None)
 
     def missed(self, address: Address) -> None:
-        """The replica is not at its address, or keeps no records."""
+        """Record that the replica for this address is absent, or that its node stores no
+        records."""
         self._away = {replica for replica in self._away if replica.address != address}
         self._unseen_since_s.setdefault(address, self._now_s())
 
     def keep(self, addresses: Iterable[Address]) -> None:
-        """Forget all other addresses."""
+        """Stop tracking all addresses except the given ones."""
         kept = set(addresses)
         self._away = {replica for replica in self._away if replica.address in kept}
         for address in self._identities.keys() - kept:
@@ -93,7 +96,7 @@ class ReplicaTracker:
             del self._unseen_since_s[address]
 
     def gone(self, replica: Replica) -> bool:
-        """Whether to replace the replica."""
+        """Return whether the replica is considered lost, and should be replaced."""
         if replica in self._away:
             return False
         if self._identities.get(replica.address, replica.identity) != replica.identity:
@@ -103,7 +106,7 @@ class ReplicaTracker:
 
 
 class _Turn(msgspec.Struct):
-    """The time at which this node tries to change the members of a record."""
+    """The scheduled time of this node's next attempt to change a record's members."""
 
     epoch: int
     due_s: float
@@ -111,13 +114,13 @@ class _Turn(msgspec.Struct):
 
 
 class ReconfigurationPlanner:
-    """Decides which members a record should have, and when this node makes the change.
+    """Decides which members a record should have, and when this node attempts the change.
 
     Args:
         me: this node's replica.
-        now_s: monotonic seconds.
-        draw: a random number, evenly from 0 to 1.
-        members_max: how many members a record should have.
+        now_s: returns the monotonic time in seconds.
+        draw: returns a uniform random number between 0 and 1.
+        members_max: the number of members that a record should have.
     """
 
     def __init__(
@@ -137,7 +140,7 @@ class ReconfigurationPlanner:
         self._turns: dict[str, _Turn] = {}
 
     def needed(self, held: Held, gone: Callable[[Replica], bool], nodes: int) -> bool:
-        """Whether a change can be due, in a ring of ``nodes`` nodes."""
+        """Return whether the record might need different members in a ring of ``nodes`` nodes."""
         state = held.state
         if state is None or self._me not in distinct_members(state.configs):
             return False
@@ -152,11 +155,11 @@ class ReconfigurationPlanner:
         candidates: Sequence[Replica],
         whole_ring: int | None = None,
     ) -> Config | None:
-        """The members that the record should get; None if this node has nothing to do yet.
+        """Return the record's new members, or None if this node has nothing to do yet.
 
         Args:
-            candidates: live replicas, the preferred ones first.
-            whole_ring: the number of nodes in the ring; None if it expects more.
+            candidates: live replicas, in order of preference.
+            whole_ring: the number of nodes in the ring, or None if more nodes are expected.
         """
         state = held.state
         assert state is not None
@@ -164,7 +167,8 @@ class ReconfigurationPlanner:
         lost = [replica for replica in last if gone(replica)]
         target = next_config(last, lost, candidates, self._members_max)
         present = [replica for replica in target if replica not in lost]
-        if lost and len(present) == whole_ring:  # so no further candidate exists
+        # If every node in the ring is already included, no replacement exists, so shrink.
+        if lost and len(present) == whole_ring:
             target = tuple(present[: round_down_to_odd(len(present))])
         elif len(target) > len(last):
             target = target[: max(len(last), round_down_to_odd(len(target)))]
@@ -172,17 +176,18 @@ class ReconfigurationPlanner:
             self._turns.pop(held.name, None)
             return None
         turn = self._turns.get(held.name)
-        if turn is None or turn.epoch != state.epoch:  # first seen, or another member changes it
+        # Schedule a turn if the record is new to us, or if another member has started changing it.
+        if turn is None or turn.epoch != state.epoch:
             wait_s = self._turn_s * (self._rank(state, gone) + self._draw())
             turn = self._turns[held.name] = _Turn(state.epoch, self._now_s() + wait_s)
         return target if self._now_s() >= turn.due_s else None
 
     def moved(self, name: str) -> None:
-        """The record has its new members."""
+        """Clear the scheduled turn of a record whose members were changed successfully."""
         self._turns.pop(name, None)
 
     def failed(self, name: str) -> None:
-        """The change failed: try again later, with growing pauses."""
+        """Schedule a retry of a failed reconfiguration, with exponential backoff and jitter."""
         turn = self._turns.get(name)
         if turn is not None:
             turn.failures += 1
@@ -190,6 +195,7 @@ class ReconfigurationPlanner:
             turn.due_s = self._now_s() + wait_s * (0.5 + self._draw())
 
     def _rank(self, state: RecordState, gone: Callable[[Replica], bool]) -> int:
-        """How many present members come before this one."""
+        """Return the number of live members that precede this replica in the record's member
+        list."""
         present = [replica for replica in distinct_members(state.configs) if not gone(replica)]
         return present.index(self._me) if self._me in present else len(present)

@@ -1,13 +1,13 @@
-"""Runs a node's acceptor, and makes its state durable before it answers.
+"""Runs a node's acceptor, and makes its state durable before it responds.
 
-Requests are handled one after the other, and their changes are appended to the store in the same
-order. A request is answered once everything appended until then is durable. Many threads can wait
-for the disk at the same time; no lock is held meanwhile.
+Requests are handled one at a time, and their changes are appended to the store in the same order. A
+response is sent only once all appends up to that point are durable. Many threads can wait for the
+disk concurrently, and none of them holds a lock while it waits.
 
-If the disk fails, the replica's memory is ahead of its disk, so its answers cannot be relied on.
-It keeps no records, and answers No to every request, even to those that are waiting. Once the
-disk has taken all of that memory, the failure looks like lost answers, and the replica continues
-(:meth:`LocalReplica.renew`).
+If the disk fails, the replica's in-memory state is ahead of its disk, so its responses would be
+unreliable. The replica then stops serving records, and replies No to every request, including those
+that are already waiting. Once the entire state has been written to disk again, the failure is
+indistinguishable from lost responses, and the replica resumes (:meth:`LocalReplica.renew`).
 """
 
 from __future__ import annotations
@@ -32,11 +32,10 @@ log = logging.getLogger("map_reduce.records.replica")
 
 
 class LocalReplica:
-    """The replica of this node: its acceptor, with a lock and a store. Safe to use from many
-    threads.
+    """This node's replica: a thread-safe wrapper around its Paxos acceptor and record store.
 
     Args:
-        store: for this replica alone; the creator closes it.
+        store: a store that only this replica uses. The caller is responsible for closing it.
     """
 
     def __init__(self, address: Address, store: RecordStore) -> None:
@@ -48,19 +47,23 @@ class LocalReplica:
         self._store = store
         self._lock = threading.Lock()
         self._acceptor = Acceptor(self.me, store.held())
-        self._position = 0  # of the last append
+        # The store's position after the most recent append.
+        self._position = 0
         self._failure: OSError | None = None
         self.leaving = False
-        """If true, the replica still answers, but refuses to become a member of records."""
+        """Whether the node is leaving. The replica then still responds, but joins no new records.
+        """
 
     def handle(self, message: Message) -> Message | None:
-        """The answer to a request about records, once it is durable; None for other messages."""
+        """Handle a record request, and respond once it is durable. Return None for other
+        messages."""
         if isinstance(message, GetReplica):
             if self.leaving:
                 return No(f"{self.me} is leaving the ring")
             return self._refusal() or ReplicaIs(self.me)
         if isinstance(message, ListRecords):
-            from map_reduce.dht.records.health import answer_list  # late: only to inspect a ring
+            # Import lazily, because this module is needed only when someone inspects the ring.
+            from map_reduce.dht.records.health import answer_list
 
             return answer_list(self.me, self.all_entries(), message)
         replies: list[Message] = []
@@ -70,30 +73,31 @@ class LocalReplica:
 
     @property
     def failure(self) -> str:
-        """Why the replica keeps no records; "" if it does."""
+        """The error that prevents the replica from storing records, or "" if there is none."""
         return "" if self._failure is None else str(self._failure)
 
     def all_entries(self) -> tuple[Held, ...]:
-        """The current knowledge of every record, durable or not."""
+        """Return the current entries for all records, which might not be durable yet."""
         with self._lock:
             return self._acceptor.all_entries()
 
     def count(self) -> int:
-        """Number of records that are kept here, without deleted ones."""
+        """Return the number of records on this replica, excluding buried ones."""
         return sum(not held.buried_s for held in self.all_entries())
 
     def value_of(self, name: str) -> bytes | None:
-        """The last value that this replica accepted; the record's value can differ."""
+        """Return the last value that this replica accepted, which might not be the committed
+        one."""
         with self._lock:
             state = self._acceptor.held(name).state
         return None if state is None else state.value
 
     def bury(self, name: str, now_s: int) -> None:
-        """Remember only that the record was deleted; see ``Acceptor.bury``."""
+        """Discard a deleted record's state, keeping only its name. See ``Acceptor.bury``."""
         self._execute(lambda: self._acceptor.bury(name, now_s), [])
 
     def bury_job(self, job_id: str, now_s: int) -> None:
-        """Bury all records of a job."""
+        """Discard the state of all of a job's records, keeping only their names."""
         self._execute(lambda: self._acceptor.bury_job(job_id, now_s), [])
 
     def forget(self, name: str) -> None:
@@ -102,7 +106,7 @@ class LocalReplica:
     def _execute(
         self, step: Callable[[], tuple[ReplicaEffect, ...]], replies: list[Message]
     ) -> bool:
-        """Run a step of the acceptor. Only if this returns True may the replies be sent."""
+        """Run an acceptor step and persist its changes. Return whether ``replies`` may be sent."""
         try:
             with self._lock:
                 if self._failure is not None:
@@ -122,11 +126,13 @@ class LocalReplica:
     def _fail(self, error: OSError) -> None:
         first = self._failure is None
         self._failure = error
-        if first and not self.leaving:  # otherwise, the store was closed before the last request
+        # Errors are expected while leaving, because the store can be closed before the last
+        # request.
+        if first and not self.leaving:
             log.error("%s cannot store records until its disk works again: %s", self.me, error)
 
     def renew(self) -> bool:
-        """After a failure, write all records to the disk again; return whether that worked."""
+        """Rewrite all records to disk after a failure, and return whether the replica recovered."""
         with self._lock:
             if self._failure is None or self.leaving:
                 return False

@@ -2,9 +2,9 @@
 
 Example::
 
-    members = records.choose_members(place)            # Config: the first replicas
+    members = records.choose_members(position)         # a Config with the initial replicas
     birth = Birth(digest_of_specification, nonce, members)
-    record = birth.record()                            # nothing is sent: it exists, empty
+    record = birth.record()                            # an empty record; nothing is sent
     shard = birth.record("ledger/0")                   # another record of the same job
 
     outcome = records.change(record, lambda value: b"new" if value is None else None)
@@ -14,15 +14,16 @@ Example::
     records.delete(record)                             # a tombstone; change() then raises Refused
 
 Any process that has ``birth.encode()`` and the id can do the same (``Birth.decode``). Masters take
-over and write by the changes of ``dht/records/lease.py``: for example,
+over and write with the changes in ``dht/records/lease.py``, as in
 ``records.change(record, fenced(epoch, payload))``. After :class:`Undecided`, read the record.
 
-``docs/internals/records.md`` has the guarantees. In short: always linearizable, and available if a
-majority of the record's members can be reached. A node answers others by :meth:`Records.handle`.
+``docs/internals/records.md`` describes the guarantees. In short, a record is always linearizable,
+and is available if a majority of its members is reachable. A node serves other processes' requests
+through :meth:`Records.handle`.
 
-Each step of a procedure runs under one lock, which is never held while replicas are asked. All
-replicas are asked at the same time, and the call continues once enough have answered. This node's
-own replica is asked without the transport.
+Each step of a procedure runs under a lock, which is never held while waiting for replicas. All
+replicas are queried concurrently, and the call continues once enough of them have responded.
+Requests to this node's own replica bypass the transport.
 """
 
 from __future__ import annotations
@@ -63,32 +64,33 @@ log = logging.getLogger("map_reduce.records.service")
 T = TypeVar("T")
 
 WITHIN_S = 10.0
-"""Default limit for the duration of a call."""
+"""Default time limit for one operation on a record."""
 
 BACK_OFF_S = 0.005
 BACK_OFF_S_MAX = 0.5
 
 LOOK_UP_AT = 2
-"""After this many failed attempts, the nodes at the record's place on the ring are asked, too."""
+"""Number of failed attempts after which the nodes at the record's ring position are tried too."""
 
 THREADS_MAX = 32
 REPLICAS_KNOWN_MAX = 4096
 
 
 class Records:
-    """Reads and changes records, and chooses their members. Safe to use from many threads.
+    """Reads and changes records, and chooses their members. Thread-safe.
 
     Args:
-        peers: asks replicas. On a node, its handler answers this node's requests to itself.
-        me: address and incarnation of this process; no other may ever have the same.
-        locate: returns the owner of a place on the ring, and the owner's successors.
-        own: this node's replica; None for a client.
-        members_max: how many members :meth:`choose_members` chooses.
-        timeout_s: how long one request waits for replicas that are not busy.
-        rng: draws the waits between attempts that other proposers outbid.
-        ring_members: returns all members of the ring, to find replicas that have moved.
-        alone: whether this node keeps all records by itself. Then no call runs out of time, however
-            late this process is.
+        peers: sends requests to replicas. On a node, its handler serves requests to the node
+            itself.
+        me: this process's address and incarnation. No other process may ever use the same values.
+        locate: returns the owner of a ring position, followed by the owner's successors.
+        own: this node's replica, or None on a client.
+        members_max: the number of members that :meth:`choose_members` selects.
+        timeout_s: the timeout for one request to replicas that are not busy.
+        rng: generates the backoff delays after other proposers have outbid this one.
+        ring_members: returns all members of the ring, in order to find replicas that have moved.
+        alone: whether this node stores all records by itself. If so, calls never time out, however
+            slowly this process runs.
     """
 
     def __init__(
@@ -117,9 +119,10 @@ class Records:
         self._proposer = Proposer(me)
         self._ring_members = ring_members
         self._replicas: dict[Member, Replica] = {}
-        self._places: dict[int, Address] = {}  # by identity: where each replica last answered
+        # Maps each replica's identity to the address at which the replica last responded.
+        self._places: dict[int, Address] = {}
         self.last_addresses: Mapping[int, Address] = {}
-        """The same before this process began: only to name replicas that are silent since then."""
+        """Replicas' addresses from before this process started, used only to report silent ones."""
         self._closing = threading.Event()
         if own is not None:
             self._places[own.me.identity] = own.address
@@ -133,7 +136,7 @@ class Records:
 
     @property
     def _ask_s(self) -> float:
-        """How long one request waits for replicas at the moment."""
+        """The current timeout for one request to replicas, in seconds."""
         return math.inf if self._alone else self._timeout_s + self._peers.allowance_s
 
     @property
@@ -142,18 +145,20 @@ class Records:
         return self._own.me
 
     def handle(self, message: Message) -> Message | None:
-        """This node's answer, once it is durable; None for messages that are not about records."""
+        """Handle a record request, and respond once it is durable. Return None for other
+        messages."""
         return None if self._own is None else self._own.handle(message)
 
     def bury_job(self, job_id: str) -> None:
-        """Bury all records of a job that no client needs: final, so without a majority."""
+        """Bury the records of a job that no client needs. This is final, so it needs no
+        majority."""
         with self._lock:
             self._proposer.forget_job(job_id)
         if self._own is not None:
             self._own.bury_job(job_id, int(time.time()))
 
     def silent(self, record: Record) -> tuple[Address, ...]:
-        """The last known members of a record that do not answer now."""
+        """Return the addresses of the record's last known members that are not responding."""
         with self._lock:
             members = self._proposer.known(record).members
         ask = {member: GetRecord(record.name, member.identity) for member in members}
@@ -163,63 +168,65 @@ class Records:
         return tuple(known.get(m.identity, m.address) for m in members if m not in answering)
 
     def find_identities(self, members: tuple[Member, ...]) -> dict[Member, int]:
-        """The identities of the replicas of the nodes that answer."""
+        """Return the identity of each responding node's replica."""
         return {member: replica.identity for member, replica in self.find_replicas(members).items()}
 
     def read(self, record: Record, *, within_s: float = WITHIN_S) -> RecordState:
-        """The committed state. A record never written has version 0 and the value None.
+        """Return a record's committed state. An unwritten record has version 0 and the value None.
 
         Raises:
-            Unreachable: no majority of the members answers.
+            Unreachable: no majority of the members responds.
         """
         return self._run(record, self._proposer.read(record), within_s)
 
     def change(
         self, record: Record, change: ValueChange, *, within_s: float = WITHIN_S
     ) -> ChangeOutcome:
-        """Set the value to ``change(value)``, or leave it if that is None.
+        """Set a record's value to ``change(value)``, or leave it unchanged if that returns None.
 
-        ``change`` can be called several times, but takes effect once or not at all. A lock is held
-        meanwhile: it must be quick and use no record.
+        ``change`` can be called several times, but takes effect at most once. It runs with a lock
+        held, so it must be fast and must not access any record.
 
         Raises:
-            Unreachable: no majority of the members answers; nothing was changed.
-            Undecided: the change may take effect, now or later; read before you retry.
+            Unreachable: no majority of the members responds, and nothing was changed.
+            Undecided: the change might take effect, now or later. Read the record before retrying.
             Refused: the record was deleted.
         """
         return self._run(record, self._proposer.compare_and_set(record, change), within_s)
 
     def delete(self, record: Record, *, within_s: float = WITHIN_S) -> None:
-        """Delete the record for ever. Deleting twice has no further effect. Raises as
-        :meth:`change`."""
+        """Permanently delete a record. This is idempotent. See :meth:`change` for errors."""
         self._run(record, self._proposer.delete(record), within_s)
 
     def reconfigure(
         self, record: Record, members: Config, *, within_s: float = WITHIN_S
     ) -> RecordState:
-        """Replace the members. If another node's change is half done, finish that one first.
+        """Replace a record's members, after completing any change that another node left
+        unfinished.
 
         Raises:
-            Refused: another node changed the members at the same time and came first.
-            Unreachable, Undecided: see :meth:`change`. The record still works; the next
-                reconfiguration finishes this one.
+            Refused: another node changed the members concurrently, and won.
+            Unreachable, Undecided: see :meth:`change`. The record remains usable, and the next
+                reconfiguration completes this one.
         """
         return self._run(record, self._proposer.reconfigure(record, members), within_s)
 
     def choose_members(self, place: Identifier) -> Config:
-        """Choose the first members of a new record: replicas from a place on the ring on.
+        """Choose a new record's initial members from the replicas that follow a ring position.
 
-        Fewer than ``members_max`` if the ring is small or nodes do not answer.
+        There are fewer than ``members_max`` if the ring is small, or if nodes do not respond.
 
         Raises:
-            Unreachable: no replica answers, or the nodes at that place cannot be found.
+            Unreachable: no replica responds, or the nodes at that position cannot be found.
         """
         replicas = self._first_replicas(replica_group(self.locate(place), self._members_max))
         return tuple(replicas)
 
     def choose_odd_members(self, line: Sequence[Member]) -> Config:
-        """Like :meth:`choose_members`, from the first of these nodes that answer, but an odd
-        number: one more member costs a request and tolerates no more losses."""
+        """Choose an odd number of initial members from the first nodes in ``line`` that respond.
+
+        An even number would cost one more request without tolerating any more failures.
+        """
         replicas = self._first_replicas(replica_group(line, len(line)))
         return tuple(replicas[: len(replicas) - 1 + len(replicas) % 2])
 
@@ -236,7 +243,7 @@ class Records:
         return chosen[: self._members_max]
 
     def find_replicas(self, members: tuple[Member, ...]) -> dict[Member, Replica]:
-        """The replicas of the nodes that answer. Each incarnation is asked once."""
+        """Return the replica of each responding node. Results are cached per incarnation."""
         with self._lock:
             known = {m: self._replicas[m] for m in members if m in self._replicas}
         ask = {member: GetReplica() for member in members if member not in known}
@@ -250,25 +257,25 @@ class Records:
         return known | new
 
     def place_of(self, peer: Member | Replica) -> Address:
-        """Where to ask a peer: a replica can have restarted at another address."""
+        """Return a peer's current address, which can change when a replica's node restarts."""
         if isinstance(peer, Replica):
             return self._places.get(peer.identity, peer.address)
         return peer.address
 
     def discover_replicas(self) -> None:
-        """Learn where each replica of the ring is. Each incarnation of a node is asked once."""
+        """Find the current address of every replica in the ring, querying each incarnation once."""
         self.find_replicas(tuple(self._ring_members()))
 
     def forget_replicas(self) -> None:
-        """Ask nodes for their replicas again, since known ones may be gone."""
+        """Clear the cache of the nodes' replicas, because some of them might be gone."""
         with self._lock:
             self._replicas.clear()
 
     def probe_replicas(self, replicas: Sequence[Replica]) -> dict[Replica, Replica | None]:
-        """Ask at the last address of each replica which replica is there now. The value is None if
-        the node there has none.
+        """Check which replica is currently running at each given replica's last known address.
 
-        Replicas that do not answer are left out.
+        The value is None if the node there has no replica. Addresses that do not respond are
+        omitted.
         """
         ask: dict[Replica, Message] = {replica: GetReplica() for replica in replicas}
         replies = self._parallel.ask(ask, self._ask_s, never_enough)
@@ -278,20 +285,20 @@ class Records:
         }
 
     def forget(self, record: Record) -> None:
-        """Forget the record's members, because this process no longer uses the record."""
+        """Discard the cached members of a record that this process no longer uses."""
         with self._lock:
             self._proposer.forget(record)
 
     def close(self) -> None:
-        """End running calls soon, and return when the threads have ended."""
+        """Abort the running calls, and wait for the request threads to finish."""
         self._closing.set()
         self._parallel.close()
 
     def _run(self, record: Record, procedure: RecordProcedure[T], within_s: float) -> T:
-        """Run a procedure to its end.
+        """Run a proposer's procedure to completion, and return its result.
 
-        Once the time is over or this object is closed, no replica is asked any more. The procedure
-        then gets no answers, and raises the error that fits its state.
+        After the deadline, or once this object is closed, no more requests are sent. The procedure
+        then receives no replies, and raises the error that is appropriate for its state.
         """
         until_s = math.inf if self._alone else self._clock.now_s() + within_s
 
@@ -305,7 +312,8 @@ class Records:
             timeout_s = min(self._ask_s, left_s())
             if timeout_s <= 0:
                 return {}
-            # A replica that misses a write makes the next reader write it again.
+            # Send writes to all replicas. If one missed a write, the next reader might have to
+            # repeat it.
             writes = any(isinstance(message, AcceptRecord) for message in ask.messages.values())
             return self._parallel.ask(ask.messages, timeout_s, ask.enough, for_all=writes)
 
@@ -319,7 +327,8 @@ class Records:
         return perform(procedure, execute, self._lock)
 
     def _look_up(self, record: Record) -> None:
-        """Also ask the replicas at the record's place on the ring: the known ones are silent."""
+        """Add the replicas at the record's ring position as hints, in case its members have
+        moved."""
         try:
             self.discover_replicas()
             nearby = self.choose_members(identifier_of(names.job_of(record.name)))

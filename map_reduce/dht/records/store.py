@@ -1,4 +1,4 @@
-"""Defines the interface of a replica's record store, with an implementation in memory."""
+"""Defines the interface of a replica's record store, and an in-memory implementation."""
 
 from __future__ import annotations
 
@@ -13,59 +13,59 @@ IDENTITY_BITS = 63
 
 
 class RecordStore(Protocol):
-    """One replica's memory of its records (``records``). Safe to use from many threads.
+    """Interface for the thread-safe storage of one replica's records.
 
-    After any method has raised OSError, nothing more can be made durable until :meth:`renew` has
-    written all that the replica knows.
+    Once any method has raised OSError, nothing more can be made durable until :meth:`renew` has
+    rewritten the replica's entire state.
     """
 
     @property
     def identity(self) -> int:
-        """The identity of this memory: random, created with it and lost with it."""
+        """The replica's random identity, which is created with the store and lost with it."""
 
     @property
     def incarnation(self) -> int:
-        """The incarnation of the node that opened the store: larger than every earlier one."""
+        """The incarnation of the node that opened the store, which exceeds all earlier ones."""
 
     @property
     def waits_for_disk(self) -> bool:
-        """Whether :meth:`sync` can be slow."""
+        """Whether :meth:`sync` performs disk I/O, and can therefore be slow."""
 
     def held(self) -> tuple[Held, ...]:
-        """The records that the store had when it was opened."""
+        """Return the records that the store contained when it was opened."""
 
     def append(self, held: Held) -> int:
-        """Replace the record of the same name; return the position up to which to :meth:`sync`.
+        """Replace a record's entry, and return the position to pass to :meth:`sync`.
 
         Raises:
             OSError: the write failed.
         """
 
     def sync(self, position: int) -> None:
-        """Return once everything appended up to ``position`` is durable.
+        """Block until everything that was appended up to ``position`` is durable.
 
         Raises:
-            OSError: it is unknown whether it is durable.
+            OSError: the sync failed, so the data might or might not be durable.
         """
 
     def renew(self, held: Iterable[Held]) -> None:
-        """After a failure, store exactly these records, and make them durable.
+        """Recover from a failure by durably replacing the store's contents with these records.
 
         Raises:
-            OSError: the disk still fails.
+            OSError: the disk is still failing.
         """
 
     def close(self) -> None:
-        """Release everything. Appends that were not synchronised can be lost."""
+        """Release all resources. Appends that have not been synced can be lost."""
 
 
 def new_identity() -> int:
-    """A random identity that practically no other replica has ever had."""
+    """Return a random replica identity that is unique with very high probability."""
     return int.from_bytes(os.urandom(8), "big") >> (64 - IDENTITY_BITS)
 
 
 class MemoryRecordStore:
-    """A RecordStore that stores nothing: the acceptor's own memory is enough."""
+    """A RecordStore that persists nothing, and relies on the acceptor's in-memory state."""
 
     waits_for_disk = False
 
@@ -80,10 +80,10 @@ class MemoryRecordStore:
         return 0
 
     def sync(self, position: int) -> None:
-        """Do nothing: memory does not survive a crash."""
+        """Do nothing, because in-memory state cannot be made durable."""
 
     def renew(self, held: Iterable[Held]) -> None:
-        """Do nothing: writes to memory cannot fail."""
+        """Do nothing, because writes to memory cannot fail."""
 
     def close(self) -> None:
-        """Do nothing: there is nothing to release."""
+        """Do nothing, because this store holds no resources."""

@@ -1,10 +1,10 @@
-"""Decides when a node drops what it still keeps of deleted records.
+"""Decides when a node discards the remaining state of deleted records.
 
-A deleted record's tombstone takes about 1 kB on each member. After a day, each holder makes sure
-that the tombstone is committed, and then *buries* the record: it remembers only the name
-(``paxos.py``). That is enough to answer that the record was deleted. Former members regularly ask
-about the records that they hold, and bury those that were deleted in their absence. Names are
-remembered for ``NAMES_KEPT_S``, and at most the latest ``NAMES_MAX``.
+A deleted record's tombstone takes about 1 kB on each member. After a day, each holder verifies that
+the tombstone is committed, and then *buries* the record, which means that it keeps only the name
+(``paxos.py``). The name is enough to report that the record was deleted. Former members
+periodically read the records that they hold, and bury any that were deleted without their
+knowledge. Names are kept for ``NAMES_KEPT_S``, up to a maximum of the latest ``NAMES_MAX``.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from map_reduce.dht.records.paxos import Held
 TOMBSTONE_KEPT_S = 24 * 3600.0
 
 DELETION_CHECK_S = 6 * 3600.0
-"""How often a node asks whether a record that it holds was deleted in its absence."""
+"""Average interval at which a node checks whether a record was deleted without its knowledge."""
 
 NAMES_KEPT_S = 30 * 24 * 3600
 
 NAMES_MAX = 100_000
-"""Buried names remembered: about 10 MB."""
+"""Maximum number of deleted records' names to remember. This many names take about 10 MB."""
 
 
 class TombstoneChecks:
-    """Decides when this node checks whether a record was deleted.
+    """Schedules this node's checks of whether its records have been deleted.
 
     Args:
-        now_s: monotonic seconds.
-        draw: a random number, evenly from 0 to 1.
+        now_s: returns the monotonic time in seconds.
+        draw: returns a uniform random number between 0 and 1.
     """
 
     def __init__(self, now_s: Callable[[], float], draw: Callable[[], float]) -> None:
@@ -38,7 +38,8 @@ class TombstoneChecks:
         self._due_s: dict[str, tuple[bool, float]] = {}
 
     def due(self, held: Held) -> bool:
-        """Whether to read the record; the caller buries it if a tombstone is committed."""
+        """Return whether to read the record now, in order to bury it if its deletion is
+        committed."""
         if held.state is None:
             return False
         now_s = self._now_s()
@@ -54,7 +55,7 @@ class TombstoneChecks:
         return True
 
     def keep(self, names: Iterable[str]) -> None:
-        """Forget all other names."""
+        """Stop tracking all records except those with the given names."""
         for name in self._due_s.keys() - set(names):
             del self._due_s[name]
 
@@ -62,9 +63,9 @@ class TombstoneChecks:
 def find_expired_names(
     entries: Iterable[Held], now_s: int, names_max: int = NAMES_MAX
 ) -> list[str]:
-    """The buried names that need not be remembered any longer.
+    """Return the names of the buried records that no longer need to be remembered.
 
-    ``now_s``: seconds since 1970, because names outlive restarts.
+    ``now_s`` is a Unix time, because the names persist across restarts.
     """
     buried = sorted(((held.buried_s, held.name) for held in entries if held.buried_s), reverse=True)
     return [

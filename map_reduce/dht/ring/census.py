@@ -1,9 +1,10 @@
-"""Ask every reachable node for its view of the ring, even if the ring is broken.
+"""Queries every reachable node for its view of the ring, even if the ring is broken.
 
-A survey (``survey.py``) goes round one ring and trusts it. The census asks every node that any
-answer names, in a list, as predecessor or as contact, until no new name comes up. So it also
-finds both of two separate rings, members that no other member points at, and members that are cut
-off. It changes nothing and trusts no single answer: the invariants are checked on all answers.
+A survey (``survey.py``) walks around a single ring and trusts it. A census instead queries every
+node that any response mentions as a successor, predecessor or contact, until it discovers no new
+nodes. It therefore also finds separate rings, members that nobody points to, and members that are
+cut off. A census changes nothing and trusts no single response: the invariants are checked against
+all responses together.
 """
 
 from __future__ import annotations
@@ -19,33 +20,34 @@ from map_reduce.messages import GetPlace, Neighbours, Place
 from map_reduce.messages.identifiers import Address, Member
 
 ASKS_MAX = 10_000
-"""Nodes asked in one census."""
+"""Maximum number of nodes to query in one census."""
 
 MEMBER = "member"
 """The value of ``Place.standing`` for a node that is in the ring."""
 
 
 class SilentMember(NamedTuple):
-    """A member that others point at, and that did not answer as this incarnation."""
+    """A member that other members point to, but whose listed incarnation did not respond."""
 
     member: Member
     why: str
-    is_untrusted: bool = False  # it runs, but the credentials of one side are not accepted
+    # True if the node is running, but one side rejects the other's credentials.
+    is_untrusted: bool = False
 
 
 class Census(NamedTuple):
-    """The answers of all nodes.
+    """The responses of all nodes that a census reached.
 
     Attributes:
-        places: in ring order.
-        silent: members in lists or predecessors that did not answer; contacts do not count.
+        places: each responding node's view of the ring, in ring order.
+        silent: listed successors and predecessors that did not respond. Contacts are not included.
     """
 
     places: tuple[Place, ...]
     silent: tuple[SilentMember, ...]
 
     def ring(self) -> RingStates:
-        """The members' states, for the invariants. Members that did not answer count as dead."""
+        """Return the members' states for invariant checks. Unresponsive members count as dead."""
         return index_by_member(
             [
                 Neighbours(place.member, place.predecessor, place.successors)
@@ -55,12 +57,13 @@ class Census(NamedTuple):
         )
 
     def cut_off(self) -> tuple[Member, ...]:
-        """Members that own and serve nothing, because none of the members they know answers."""
+        """Return the members that own and serve nothing because none of their peers respond."""
         return tuple(place.member for place in self.places if place.cut_off)
 
 
 def census(start: Sequence[Address]) -> Procedure[Census]:
-    """Ask every node that can be found from ``start``. A node that no other names is missed."""
+    """Query every node that can be discovered from ``start``. Nodes that nobody lists are
+    missed."""
     places: dict[Address, Place] = {}
     failures: dict[Address, str] = {}
     untrusted: set[Address] = set()
@@ -78,7 +81,8 @@ def census(start: Sequence[Address]) -> Procedure[Census]:
         if not isinstance(reply, Place):
             failures[address] = f"{address} answered {type(reply).__name__}"
             continue
-        places[reply.member.address] = reply  # not ``address``, which can be an alias
+        # Use the address that the node reports, because ``address`` can be an alias.
+        places[reply.member.address] = reply
         seen.add(reply.member.address)
         named = [*(member.address for member in _list_neighbours(reply)), *reply.contacts]
         unseen = [other for other in dict.fromkeys(named) if other not in seen]

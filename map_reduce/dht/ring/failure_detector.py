@@ -1,43 +1,45 @@
-"""The failure detector: decides which members are suspected and which are dead.
+"""The failure detector, which decides whether a member is suspected or dead.
 
-Chord's proof equates a timeout with a death. A real timeout can be a lost packet, a broken
-link, a long garbage collection, a stopped process, or a death, and nothing tells which. So
-there are two verdicts:
+Chord's proof treats a timeout as a death. In practice, a timeout can mean a lost packet, a broken
+link, a long garbage collection, a suspended process or a crash, and these cases look the same. The
+detector therefore has two verdicts:
 
-- **suspect**: the last request failed. Lookups avoid a suspect at once, which costs nothing.
-- **dead**: only dead members leave successor lists. All of this must be true:
+- **suspect**: the last request failed. Lookups avoid a suspect immediately, which costs nothing.
+- **dead**: only dead members are removed from successor lists. All of the following must hold:
 
-  1. ``failures_min`` requests in a row failed;
-  2. no sign of life arrived, *by any path*, for as long as :meth:`FailureDetector.patience_s` says;
-  3. two other members cannot reach it either (one in a ring of three, none in a ring of two);
-  4. this process itself was not stopped recently.
+  1. ``failures_min`` consecutive requests have failed;
+  2. there was no sign of life, *by any path*, for the timeout that
+     :meth:`FailureDetector.patience_s` returns;
+  3. two other members cannot reach the suspect either (one in a ring of three, none in a ring of
+     two);
+  4. this process has not been paused recently.
 
-Any reply or request of the member, even "busy" or "no", is a sign of life and ends both
-verdicts. Two facts are final for one incarnation: a *later* incarnation answered at its
-address, or the member said that it leaves.
+Any reply or request from the member, even "busy" or "no", is a sign of life and clears both
+verdicts. Two events are final for an incarnation: a *later* incarnation responds at its address, or
+the member announces that it is leaving.
 
-**Asking others** (SWIM, Das et al. 2002, section 3.1, indirect probes). In SWIM, the member
-that is asked pings the suspect and passes the answer on. Our handlers never make a remote call.
-So the observer asks a few others when *they* last heard from the suspect (:meth:`account`).
-They answer at once from memory, and ping the suspect in their next round, so a round later they
-have fresh evidence. A member reports only messages that it received itself, so rumours cannot
-circulate. A report of life restarts the silence; a report of failure is a **confirmation**.
+**Indirect probes** (SWIM, Das et al. 2002, section 3.1). In SWIM, a helper pings the suspect and
+relays the response. Our handlers never make remote calls, so the observer instead asks a few
+*witnesses* when they last heard from the suspect (:meth:`account`). A witness replies immediately
+from memory and pings the suspect in its next round, so it has fresh evidence one round later.
+Witnesses report only messages that they received themselves, so rumours cannot circulate. A report
+of life restarts the timeout, and a report of failure is a **confirmation**.
 
-**Patience** (Lifeguard, Dadgar et al. 2018). If the connections of the observer and of all
-confirming members are refused, no process listens there: ``dead_after_s`` is enough. Silence
-alone can be a stopped process: it must last max(``silence_s``, 10 log10 N) seconds. If too few
-members can confirm, the observer is perhaps cut off and waits up to six times as long. An
-observer that hears from no member for 2 ``dead_after_s`` is *isolated* and stops serving. All
-these times are multiplied by 1 + *ill health*. Ill health rises when this process runs late,
-when the members that it asks do not answer, and when it hears that it is called dead itself. It
-falls with each round without these.
+**Timeouts** (Lifeguard, Dadgar et al. 2018). If the observer and all confirming witnesses get
+"connection refused", no process is listening, and ``dead_after_s`` is enough. A member that is
+merely silent might be suspended, so it gets max(``silence_s``, 10 log10 N) seconds. If too few
+witnesses can confirm, the observer itself might be cut off, so it waits up to six times as long. An
+observer that hears from nobody for twice ``dead_after_s`` is *isolated* and stops serving. All
+these timeouts are multiplied by 1 + *ill health*. The ill-health score rises when this process runs
+late, when witnesses do not respond, and when this member learns that it has been declared dead. The
+score falls in each round without such an event.
 
-**The observer's own pause.** To a process that was stopped for ten seconds, all members seem silent
-for ten seconds. So the detector notes every sign that its own process runs
-(:meth:`FailureDetector.tick`, and each result of a request). A gap longer than ``pause_s_max``
-clears all suspicions and blocks verdicts until ``CLEAN_ROUNDS`` ticks have come without such a gap.
+**Local pauses.** To a process that was suspended for ten seconds, every member appears to have been
+silent for ten seconds. The detector therefore records every sign that its own process is running
+(:meth:`FailureDetector.tick`, and the outcome of each request). A gap longer than ``pause_s_max``
+clears all suspicions, and blocks verdicts until ``CLEAN_ROUNDS`` ticks have passed without a gap.
 
-For exact verdicts, the simulator replaces the detector with an oracle.
+When the simulator needs exact verdicts, it replaces the detector with an oracle.
 """
 
 from __future__ import annotations
@@ -64,10 +66,10 @@ from map_reduce.messages.timeouts import (
 )
 
 ADDRESSES_MAX = 4096
-"""Members that the detector remembers, at most."""
+"""Maximum number of members that the failure detector tracks."""
 
 CLOCK_ERROR = 0.05
-"""Largest relative difference between the rates of two clocks, thus the error of reported ages."""
+"""Maximum relative drift between two nodes' clocks, which bounds the error of reported ages."""
 
 
 class _Suspicion(msgspec.Struct):
@@ -75,23 +77,25 @@ class _Suspicion(msgspec.Struct):
 
     since_s: float
     failures: int = 0
-    refusals: int = 0  # how many of the last requests, in a row, were refused connections
-    confirmed: dict[Address, bool] = msgspec.field(default_factory=dict)  # whether each was refused
+    # Number of consecutive recent requests that failed with "connection refused".
+    refusals: int = 0
+    # Maps each confirming witness to whether it got "connection refused".
+    confirmed: dict[Address, bool] = msgspec.field(default_factory=dict)
     dead: bool = False
 
 
 class FailureDetector:
-    """Detects failed members from the outcomes of ordinary requests and the reports of others.
+    """Detects failed members from the outcomes of ordinary requests and from witnesses' reports.
 
     Args:
-        now_s: monotonic seconds.
-        dead_after_s: how long a member's connections must have been refused, at least.
-        silence_s: how long a member must have been silent, at least.
-        failures_min: how many requests in a row must have failed, at least.
+        now_s: returns the monotonic time in seconds.
+        dead_after_s: minimum time for which a dead member must have refused connections.
+        silence_s: minimum time for which a dead member must have been silent.
+        failures_min: minimum number of consecutive failed requests.
         confirmations: number of other members that must confirm a death.
-        pause_s_max: a longer gap between two signs that this process runs is a pause. It must
-            exceed the longest quiet time in normal running: the interval of ticks plus one timeout.
-        others: returns the other members of the ring that are known and not believed dead.
+        pause_s_max: a longer gap in this process's activity counts as a pause. The value must
+            exceed the longest gap in normal operation, which is the tick interval plus one timeout.
+        others: returns the other known members of the ring that are not believed to be dead.
     """
 
     def __init__(
@@ -118,12 +122,15 @@ class FailureDetector:
         self._health_was_lowered = False
         self._suspicions: dict[Member, _Suspicion] = {}
         self._abstaining: dict[Member, None] = {}
-        self._last_contact_s: dict[Member, float] = {}  # the time of the last sign of life
-        self._alone_since_s: float | None = None  # the first failure after the last sign of life
-        self._ended: dict[Address, int] = {}  # the last incarnation that has certainly ended
+        # The time of each member's last sign of life.
+        self._last_contact_s: dict[Member, float] = {}
+        # The time of the first failed request since any member last showed a sign of life.
+        self._alone_since_s: float | None = None
+        # For each address, the latest incarnation that has definitely left or been replaced.
+        self._ended: dict[Address, int] = {}
 
     def tick(self) -> Collection[Member]:
-        """Begin a round: note that this process runs, and return the newly dead members."""
+        """Start a round, and return the members that are newly declared dead."""
         self._note_own_activity()
         self._ticks_until_verdicts = max(0, self._ticks_until_verdicts - 1)
         if not self._health_was_lowered:
@@ -139,7 +146,6 @@ class FailureDetector:
         return dead
 
     def _should_declare_dead(self, member: Member, suspicion: _Suspicion) -> bool:
-        """Whether to declare the member dead."""
         silent_s = self._now_s() - suspicion.since_s
         return (
             not suspicion.dead
@@ -150,7 +156,7 @@ class FailureDetector:
         )
 
     def note_alive(self, member: Member) -> None:
-        """Note a reply or a request of this incarnation."""
+        """Record that a reply or request was received from this incarnation of the member."""
         now_s = self._note_own_activity()
         if self._suspicions:
             self._suspicions.pop(member, None)
@@ -161,7 +167,8 @@ class FailureDetector:
         self._alone_since_s = None
 
     def failed(self, member: Member, *, refused: bool = False) -> None:
-        """Note a failed request; ``refused``: no process listens at the member's address."""
+        """Record a failed request. ``refused`` means that nothing listens at the member's
+        address."""
         now_s = self._note_own_activity()
         if (suspicion := self._suspicions.get(member)) is None:
             _evict_oldest(self._suspicions)
@@ -172,11 +179,11 @@ class FailureDetector:
         suspicion.refusals = suspicion.refusals + 1 if refused else 0
 
     def left(self, member: Member) -> None:
-        """Note that the member said that it leaves, or that it is in no ring. Final."""
+        """Permanently mark a member as gone, because it is leaving or reports being in no ring."""
         self._mark_ended(member.address, member.incarnation)
 
     def note_account(self, witness: Member, account: Account) -> None:
-        """Note what another member reports about a member."""
+        """Record a witness's report about another member."""
         self._abstaining.pop(witness, None)
         member = account.member
         if account.ended:
@@ -185,7 +192,8 @@ class FailureDetector:
             return
         ago_s = math.inf if account.ago_s is None else account.ago_s * (1 + CLOCK_ERROR)
         alive_s = self._now_s() - ago_s
-        if alive_s > suspicion.since_s:  # another member heard from it after it fell silent here
+        # Restart the timeout if the witness heard from the member after our suspicion arose.
+        if alive_s > suspicion.since_s:
             self._suspicions[member] = _Suspicion(alive_s)
         elif account.failing:
             suspicion.confirmed[witness.address] = account.refused
@@ -193,25 +201,25 @@ class FailureDetector:
             suspicion.confirmed.pop(witness.address, None)
 
     def note_abstention(self, witness: Member) -> None:
-        """A member that was asked about a suspect is in no ring itself, and cannot tell."""
+        """Record that a witness cannot report on suspects, because it is not in a ring itself."""
         _evict_oldest(self._abstaining)
         self._abstaining[witness] = None
 
     def abstains(self, witness: Member) -> bool:
-        """Whether the member could not tell, when it was last asked about a suspect."""
+        """Return whether the witness was unable to report when last asked about a suspect."""
         return witness in self._abstaining
 
     def refuted(self, member: Member) -> None:
-        """Others say that the member lives, after it was called dead."""
+        """Restart a suspect's timeout, because other members have refuted its death."""
         if member in self._suspicions:
             self._suspicions[member] = _Suspicion(self._now_s())
 
     def note_own_fault(self) -> None:
-        """A member did not answer about a suspect, or this member was called dead."""
+        """Lower the local health: a witness did not respond, or this member was declared dead."""
         self._lower_health()
 
     def account(self, member: Member) -> Account:
-        """Return what this member reports to others about a member."""
+        """Return this node's first-hand evidence about a member, for reporting to other members."""
         heard_s = self._last_contact_s.get(member)
         suspicion = self._suspicions.get(member)
         return Account(
@@ -223,36 +231,38 @@ class FailureDetector:
         )
 
     def heard_s(self, member: Member) -> float | None:
-        """When the last sign of life of this incarnation came, by this process's clock."""
+        """Return the local time of the member's last sign of life, or None if there was none."""
         return self._last_contact_s.get(member)
 
     def silent_since_s(self, member: Member) -> float | None:
-        """When the member was first found silent; None if it is not suspected."""
+        """Return the time since which the member has been suspected, or None if it is not."""
         suspicion = self._suspicions.get(member)
         return None if suspicion is None else suspicion.since_s
 
     def list_suspects(self) -> tuple[Member, ...]:
-        """The members that are suspected but not dead, the longest suspected first."""
+        """Return the members that are suspected but not yet dead, oldest suspicion first."""
         return tuple(member for member, suspicion in self._suspicions.items() if not suspicion.dead)
 
     def isolated(self) -> bool:
-        """Whether the silence of all members shows that this member is cut off."""
+        """Return whether all peers have been silent for so long that this member is cut off."""
         since_s = self._alone_since_s
         patience_s = ISOLATED_FACTOR * self._dead_after_s * (1 + self._ill_health)
         return since_s is not None and self._now_s() - since_s >= patience_s
 
     def ended(self, member: Member) -> bool:
-        """Whether this incarnation has certainly ended: it left, or a later one answered."""
+        """Return whether the member has definitely left, or been replaced by a later
+        incarnation."""
         return self._ended.get(member.address, -1) >= member.incarnation
 
     def suspects(self, member: Member) -> bool:
-        """Whether to prefer other members; true of dead members too."""
+        """Return whether routing should avoid the member, because it is suspected or dead."""
         if member in self._suspicions:
             return True
-        return self._ended.get(member.address, -1) >= member.incarnation  # hottest path: no call
+        # This is the hottest path, so ``self.ended(member)`` is inlined.
+        return self._ended.get(member.address, -1) >= member.incarnation
 
     def dead(self, member: Member) -> bool:
-        """Whether the ring may drop the member."""
+        """Return whether the member is considered dead, and can be dropped from the ring."""
         if self._ended.get(member.address, -1) >= member.incarnation:
             return True
         if not self._suspicions:
@@ -267,14 +277,14 @@ class FailureDetector:
         return [m for m in members if ended.get(m.address, -1) < m.incarnation]
 
     def may_judge(self) -> bool:
-        """Whether this process has run without a pause for long enough."""
+        """Return whether this process has run without a pause long enough to declare deaths."""
         ran_s = self._now_s() - self._ran_at_s
         return self._ticks_until_verdicts == 0 and ran_s <= self._pause_s_max
 
     def patience_s(self, suspect: Member) -> float:
-        """Seconds of silence after which the suspect is dead, by what is known at this moment.
+        """Return the seconds of silence after which the suspect is dead, given current evidence.
 
-        Infinite while other members that answer could confirm the death and have not.
+        The timeout is infinite while responsive witnesses could confirm the death but have not.
         """
         suspicion = self._suspicions[suspect]
         view = self._others()
@@ -293,13 +303,13 @@ class FailureDetector:
         return silence_s * health
 
     def _count_witnesses(self, view: Collection[Member], suspect: Member, upto: int) -> int:
-        """Count the other members of the view that could confirm the death, up to ``upto``."""
+        """Count the members of ``view`` that could confirm the suspect's death, up to ``upto``."""
         known = (member for member in view if member != suspect)
         able = (m for m in known if m not in self._suspicions and m not in self._abstaining)
         return sum(1 for _ in islice(able, upto))
 
     def _note_own_activity(self) -> float:
-        """Note that this process runs, and return the time."""
+        """Record that this process is running, detect local pauses, and return the current time."""
         now_s = self._now_s()
         gap_s = now_s - self._ran_at_s
         if gap_s > self._pause_s_max / 2:
@@ -307,7 +317,8 @@ class FailureDetector:
             if gap_s > self._pause_s_max:
                 self._suspicions.clear()
                 self._alone_since_s = None
-                self._ticks_until_verdicts = CLEAN_ROUNDS + 1  # this tick is not clean
+                # Add one, because the tick that follows the pause does not count as clean.
+                self._ticks_until_verdicts = CLEAN_ROUNDS + 1
         self._ran_at_s = now_s
         return now_s
 
@@ -322,6 +333,6 @@ class FailureDetector:
 
 
 def _evict_oldest(known: dict[Any, Any]) -> None:
-    """Make room for one more entry: delete the oldest."""
+    """Delete the oldest entry if the dictionary is full."""
     if len(known) >= ADDRESSES_MAX:
         del known[next(iter(known))]

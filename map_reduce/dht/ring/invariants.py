@@ -1,26 +1,27 @@
-"""Check the ring's invariants with pure functions over the states of its members.
+"""Checks the ring's invariants with pure functions over the members' states.
 
-The simulator checks them after every atomic step, tests at their end, and status in a real ring.
-Each function returns the violations as text; none means that the invariant holds.
+The simulator checks the invariants after every atomic step, tests check them when they finish, and
+the status report checks them on a real ring. Each check returns a list of violations as strings. An
+empty list means that the invariant holds.
 
-The input is the states of all members that are *live and joined*; every other member counts as
-dead. The invariants:
+The input contains the states of all members that are *live and joined*. Every other member counts
+as dead. The invariants are:
 
 R1  Every member has a live member in its successor list.
-R2  Every list runs strictly clockwise, has no duplicates, and names its owner only if the owner is
-    alone.
-R3  There is exactly one ring: the best (first live) successors form exactly one cycle, and it goes
-    round the circle once.
-R4  From every other member, best successors lead to the ring.
-R5  A *principal*, a member that no list skips, stays one until it dies.
-R6  A member points only at members that sent it a message or were in a list that it took over.
-R7  A ring is created once.
+R2  Every list runs strictly clockwise, has no duplicates, and contains its owner only if the owner
+    is alone.
+R3  There is exactly one ring: the best (first live) successors form exactly one cycle, which goes
+    around the circle once.
+R4  From every member outside that cycle, the best successors lead to the ring.
+R5  A *principal*, which is a member that no list skips, remains a principal until it dies.
+R6  A member points only to members that sent it a message, or that were in a list that it copied.
+R7  A ring is created only once.
 
-With a perfect failure detector, R1 to R7 hold after every step. With a real one, which is wrong at
-times, R1 to R5 hold *eventually*: once faults stop and all verdicts are true, the ring becomes
-ideal (:func:`compare_with_ideal`) within a bounded number of rounds.
+With a perfect failure detector, R1 to R7 hold after every step. A real detector is sometimes wrong,
+so R1 to R5 hold only *eventually*: once failures stop and all verdicts are correct, the ring
+becomes ideal (:func:`compare_with_ideal`) within a bounded number of rounds.
 
-R6 and R7 are about steps, not states: the simulator's judge checks them.
+R6 and R7 constrain steps rather than states, so the simulator's judge checks them.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from map_reduce.messages import Neighbours
 from map_reduce.messages.identifiers import RING_BITS, Member, between, distance
 
 RingStates = Mapping[Member, Neighbours]
-"""What each live and joined member knows of its place."""
+"""The predecessor and successors of each live member that has joined the ring."""
 
 
 def index_by_member(states: Collection[Neighbours]) -> RingStates:
@@ -66,7 +67,7 @@ def disordered_lists(ring: RingStates) -> list[str]:
 
 
 def find_cycles(ring: RingStates) -> list[list[Member]]:
-    """Every cycle of best successors."""
+    """Return every cycle that is formed by following each member's first live successor."""
     cycles: list[list[Member]] = []
     seen: dict[Member, int] = {}
     for number, start in enumerate(ring):
@@ -82,7 +83,7 @@ def find_cycles(ring: RingStates) -> list[list[Member]]:
 
 
 def not_one_ring(ring: RingStates) -> list[str]:
-    """Check R3 and R4: with one cycle and R1, every walk along best successors ends in it."""
+    """Check R3 and R4. Given R1 and a single cycle, every chain of successors leads into it."""
     if not ring:
         return []
     cycles = find_cycles(ring)
@@ -96,7 +97,7 @@ def not_one_ring(ring: RingStates) -> list[str]:
 
 
 def _windings(cycle: Sequence[Member]) -> int:
-    """How many times a cycle of members goes round the circle of identifiers."""
+    """Return how many times a cycle of members winds around the identifier circle."""
     if len(cycle) == 1:
         return 1
     steps = zip(cycle, [*cycle[1:], cycle[0]], strict=True)
@@ -106,22 +107,27 @@ def _windings(cycle: Sequence[Member]) -> int:
 def principals(
     ring: RingStates, in_flight: Iterable[tuple[Member, Sequence[Member]]] = ()
 ) -> frozenset[Member]:
-    """Members that no adjacent pair of any member's [self] + list skips.
+    """Return the principals: the members that no successor list skips.
 
-    ``in_flight``: lists in answers that have not arrived yet, each with its receiver. Such a
-    list can bring back a pair that its sender has already replaced.
+    A list skips a member that lies between two adjacent entries of [owner] + list.
 
-    A member that is alone has the pair (self, self) and skips all others, so a joiner that is not
-    in its list yet is no principal. An earlier incarnation in a list does not count as the member
-    that is at its place now; but at a list's end, the members before it are skipped all the same.
+    ``in_flight`` contains the lists in responses that are still in transit, each with its receiver.
+    Such a list can reintroduce a pair of entries that its sender has already replaced.
+
+    A member that is alone has the pair (self, self), which skips everyone else, so a joiner is not
+    a principal until it appears in that list. An entry for an earlier incarnation does not count as
+    the current member at that position. If such an entry is last in its list, the members before it
+    still count as skipped.
     """
     places = {member.identifier: member for member in ring}
     ordered = sorted(places)
-    # Each pair skips a run of ``ordered``; ``changes`` counts the runs that begin and end there.
+    # Each pair skips a range of ``ordered``. ``changes`` is a difference array, whose prefix sums
+    # are the number of pairs that skip each member.
     changes = [0] * (len(ordered) + 1)
     lists = [(state.member, state.successors) for state in ring.values()]
     for owner, chain in (*lists, *in_flight):
-        # A pair with an earlier incarnation skips the member at its place, except at a list's end.
+        # An entry for an earlier incarnation does not represent the current member, so omit it
+        # unless it is the last entry.
         named = [m for m in chain[:-1] if places.get(m.identifier, m) == m]
         named += chain[-1:]
         for a, b in pairwise([owner, *named]):
@@ -129,7 +135,8 @@ def principals(
             end = bisect_left(ordered, b.identifier)
             changes[first] += 1
             changes[end] -= 1
-            if a.identifier >= b.identifier:  # the run continues at the beginning
+            # Handle a range that wraps around to the start of the circle.
+            if a.identifier >= b.identifier:
                 changes[0] += 1
     skipping = accumulate(changes)
     return frozenset(
@@ -138,12 +145,12 @@ def principals(
 
 
 def find_violations(ring: RingStates) -> list[str]:
-    """The violations of R1 to R4 in a state."""
+    """Return all violations of the ring invariants R1 to R4."""
     return without_live_successor(ring) + disordered_lists(ring) + not_one_ring(ring)
 
 
 def compare_with_ideal(ring: RingStates, successors_max: int) -> list[str]:
-    """List every difference from the ideal ring, in which all lists and predecessors are right."""
+    """List every deviation from the ideal ring, whose successors and predecessors are correct."""
     clockwise = sorted(ring, key=lambda m: m.identifier)
     length = min(successors_max, len(clockwise) - 1)
     twice = clockwise + clockwise[:length]
@@ -164,7 +171,7 @@ def is_ideal(ring: RingStates, successors_max: int) -> bool:
 
 
 def best_successor(ring: RingStates, state: Neighbours) -> Member | None:
-    """The first live entry of the list."""
+    """Return the first live entry of a member's successor list, or None."""
     return next((member for member in state.successors if member in ring), None)
 
 

@@ -1,13 +1,13 @@
-"""Find a joiner's place: the first half of JOIN (Zave, correctChord.als, ``Join``).
+"""Finds a joining node's position: the first half of JOIN (Zave, correctChord.als, ``Join``).
 
-A joiner j looks for the member p with p < j < p's successor. It asks the ring for the owner of
-its own identifier, asks that owner for its predecessor, and follows successors from there::
+A joiner j searches for the member p with p < j < p's successor. It looks up the owner of its own
+identifier, asks that owner for its predecessor, and follows successors from there::
 
       p ────────── j ────────── p's successor
-      ●────────────○────────────●────▶        j takes p's list, and p for its predecessor
+      ●────────────○────────────●────▶        j copies p's list, and makes p its predecessor
 
-The joiner uses only p's own answer. That list can still name an earlier incarnation of the joiner
-at the joiner's own place. It is dead, since the joiner has its address now, and is left out.
+The joiner relies only on p's own response. That list can still contain an earlier incarnation of
+the joiner. The joiner now has its address, so that incarnation must be dead, and is omitted.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from map_reduce.messages import Busy, GetNeighbours, Neighbours
 from map_reduce.messages.identifiers import Address, Member, between
 
 STEPS_MAX = 64
-"""Members asked on the way to the place."""
+"""Maximum number of members to query while searching for the join position."""
 
 BUSY_MAX = 20
-"""How often one member may answer "busy" before the joiner gives up for now."""
+"""Maximum number of "busy" replies from one member before a join attempt is abandoned."""
 
 
 class JoinPosition(NamedTuple):
-    """The place of a joiner: between this member and its first successor."""
+    """The position at which a node joins the ring: between a member and its first successor."""
 
     predecessor: Member
-    successors: tuple[Member, ...]  # as the predecessor has them; (predecessor,) if it is alone
+    # The predecessor's successor list, or ``(predecessor,)`` if the predecessor is alone.
+    successors: tuple[Member, ...]
 
 
 def find_join_position(me: Member, seeds: Sequence[Address]) -> Procedure[JoinPosition]:
-    """The member before ``me``, and its successors.
+    """Find the member that precedes ``me`` on the ring, and that member's successors.
 
     Raises:
-        Unreachable: no seed leads to a member of the ring; the text names the seeds with their
-            answers.
-        Refused: the ring is busy or changing at that place. Trying again later can help.
+        Unreachable: no seed leads to a member of the ring. The message lists each seed's response.
+        Refused: the ring is busy or changing at that position. A later retry can succeed.
     """
     owner = (yield from lookup(me.identifier, seeds))[0]
     at = yield from _ask_neighbours(owner)
@@ -49,7 +49,8 @@ def find_join_position(me: Member, seeds: Sequence[Address]) -> Procedure[JoinPo
     if before is not None and before.address not in (me.address, owner.address):
         try:
             at = yield from _ask_neighbours(before)
-        except Unreachable:  # go round from the owner again, since its first answer is old
+        except Unreachable:
+            # Continue from the owner instead. Query it again, because its first response is stale.
             at = yield from _ask_neighbours(owner)
     for _ in range(STEPS_MAX):
         successors = tuple(s for s in at.successors if s.address != me.address)
@@ -64,10 +65,10 @@ def find_join_position(me: Member, seeds: Sequence[Address]) -> Procedure[JoinPo
 
 
 def _ask_neighbours(peer: Member) -> Procedure[Neighbours]:
-    """Ask the peer for its neighbours.
+    """Request a peer's predecessor and successors, retrying while the peer is busy.
 
     Raises:
-        Unreachable: the peer does not answer, is in no ring, or is another incarnation.
+        Unreachable: the peer does not respond, is not in a ring, or is a different incarnation.
         Refused: the peer stayed busy.
     """
     for _ in range(BUSY_MAX):

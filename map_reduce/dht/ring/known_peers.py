@@ -1,13 +1,13 @@
-"""The members outside its successor list that a member can still contact.
+"""Tracks the peers that a member can contact in addition to its successor list.
 
-Two memories heal failures that the list alone cannot:
+Two collections allow recovery from failures that the successor list alone cannot repair:
 
-- the **view** (``view.py``): the known members of the ring. Stabilize adopts the nearest live one
-  between itself and its successor, which undoes every wrong drop;
-- the **remembered**: a few addresses of dropped members, and the seeds. Asking them regularly
-  reunites two halves of the ring after a partition.
+- The **view** (``view.py``) holds the known members of the ring. Stabilization adopts the nearest
+  live member that precedes the current successor, which restores members dropped by mistake.
+- The **remembered addresses** are the seeds and a few dropped members. Contacting them regularly
+  reunites the two halves of a ring after a network partition.
 
-Nothing in here is trusted: a member is adopted only once it has answered itself.
+None of this information is trusted: a member is adopted only after it has responded itself.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from map_reduce.dht.ring.view import MEMBERS_MAX, MembershipView
 from map_reduce.messages.identifiers import Address, Member
 
 REMEMBERED_MAX = 8
-"""Remembered dropped members, at most; the same for seeds."""
+"""Maximum number of dropped members to remember. The same limit applies to seeds."""
 
 GOLDEN_RATIO = 0.6180339887498949
-"""Steps of this part of a list soon come near every place in it, and repeat none for long."""
+"""Stride for choosing gossip partners, as a fraction of the list. It spreads visits evenly."""
 
 
 class Acquaintances:
-    """The view of one member, and the addresses that it remembers."""
+    """A member's membership view, plus the addresses of its seeds and of dropped members."""
 
     def __init__(self, me: Member, members_max: int = MEMBERS_MAX) -> None:
         self._me = me
@@ -33,21 +33,22 @@ class Acquaintances:
         self._dropped: dict[Address, None] = {}
         self._seeds: dict[Address, None] = {}
         self._remembered_index = 0
-        self._step = me.identifier & 0xFFFF  # each member visits the others in a different order
+        # Start at a member-specific offset, so that members visit their peers in different orders.
+        self._step = me.identifier & 0xFFFF
 
     def view(self) -> tuple[Member, ...]:
-        """The members of the view, nearest clockwise first."""
+        """Return the live members of the view, in clockwise order from this member."""
         return self.members.living()
 
     def learn(self, members: Iterable[Member]) -> None:
-        """Note members that another member named; the latest incarnation of an address stays."""
+        """Add members that a peer has reported. The latest incarnation of each address wins."""
         self.members.learn(members)
 
     def forget(self, member: Member) -> None:
         self.members.forget(member)
 
     def next_partner(self) -> Member | None:
-        """The next member of the view to gossip with, in an order that looks random."""
+        """Return the next member to gossip with, in a pseudo-random order."""
         if not (living := self.members.living()):
             return None
         self._step += 1
@@ -65,8 +66,10 @@ class Acquaintances:
         return tuple(dict.fromkeys((*self._dropped, *self._seeds)))
 
     def are_remembered_in_view(self) -> bool:
-        """Whether all remembered addresses are of living members, so that none leads to a ring that
-        candidate injection would not find."""
+        """Return whether every remembered address belongs to a live member of the view.
+
+        If so, these addresses cannot lead to any ring that candidate injection would miss.
+        """
         return set(self.remembered()) <= {member.address for member in self.view()}
 
     def next_remembered(self) -> Address | None:

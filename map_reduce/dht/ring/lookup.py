@@ -1,36 +1,38 @@
-"""Find the owner of an identifier, from a member or from a client that knows one address.
+"""Finds the owner of an identifier, starting from a member or from a single known address.
 
-The asker goes from member to member itself. So a dead member on the way costs one timeout and a
-detour, never the lookup (Stoica et al., SIGCOMM 2001, section 4.4 leaves that to the
-implementation). A member answers at once from what it knows::
+Lookups are iterative: the caller contacts each member along the route itself. A dead member on the
+route therefore costs one timeout and a detour, but does not fail the lookup (Stoica et al., SIGCOMM
+2001, section 4.4, leaves this choice to the implementation). Each member responds immediately from
+its local state::
 
-    target in (predecessor, member]      the member owns it, and names its successors
+    target in (predecessor, member]      the member owns the target, and lists its successors
     target within its successor list     the likely owner, then the members after it,
-                                         then those before it
-    else                                 the closest known members before it
+                                         then the members before it
+    otherwise                            the closest known members before the target
 
-**When the lookup ends.**
-Usually the owner itself answers. But an owner that has just died cannot, and its successor does not
-claim the target until it knows of the death. So the asker closes in on the target from both sides.
-Of all members named so far, without those that did not answer, *before* is the nearest one before
-the target and *after* is the nearest one at or behind it::
+**Termination.**
+Usually the owner itself responds. An owner that has just died cannot, however, and its successor
+does not claim the target until it learns of the death. The caller therefore closes in on the target
+from both sides. Among the members discovered so far that have not failed to respond, *before* is
+the nearest one before the target, and *after* is the nearest one at or after the target::
 
      before        target    (dead)     after
     ────●─────────────┼─────────✕──────────●────▶
 
-*after* is the owner if both have answered and a list that reaches *over* the target names a live
-member behind it: then no other live member is between them. Without such a list, *before* and
-*after* can be far apart, because the few members named between them, mostly fingers, are dead. (If
-half of a ring of 1000 dies at once, a quarter of all lookups would end at such a wrong owner.) So:
+*after* is the owner if both have responded, and some list *spans* the target and contains a live
+member beyond it, because then no other live member lies between the two. Without such a list,
+*before* and *after* can be far apart, since the few known members between them, mostly fingers, are
+dead. (If half of a 1000-member ring died simultaneously, a quarter of all lookups would return such
+a wrong owner.) The search follows three rules:
 
-1. While no list reaches over the target, ask *before*. If it names no nearer live member, ask the
-   next one before the target, and so on.
-2. As soon as a list does, ask *after*, and if it does not own the target itself, *before*.
-3. If all named members have been asked, and they are so few that lists name whole rings of that
-   size, *after* is the owner: all others are dead.
+1. While no list spans the target, query *before*. If it knows no closer live member, query the
+   next member before the target, and so on.
+2. As soon as a list spans the target, query *after*. If it does not own the target, query *before*.
+3. If all known members have been queried, and there are so few that a successor list would cover
+   the whole ring, *after* is the owner, because all the others are dead.
 
-The answer is a hint and can be out of date when it arrives. No member is asked twice and at most
-``ASKS_MAX`` are asked, so a lookup ends.
+The result is a hint, and can be stale by the time it is returned. A lookup always terminates,
+because it queries no member twice, and at most ``ASKS_MAX`` members in total.
 """
 
 from __future__ import annotations
@@ -44,22 +46,22 @@ from map_reduce.messages import FindSuccessor, No, Ping, Pong, Route, WrongClust
 from map_reduce.messages.identifiers import RING_SIZE, Address, Identifier, Member, distance, in_arc
 
 ASKS_MAX = 64
-"""Members asked in one lookup. A ring of 65536 needs about eight."""
+"""Maximum number of members to query in one lookup. A ring of 65536 members needs about eight."""
 
 SMALL_RING_MAX = 16
-"""Largest ring in which every member's list names all others."""
+"""Maximum size of a ring in which every successor list contains all other members."""
 
 LISTED_FAILURES_MAX = 6
-"""Failed members that an error message lists, at most."""
+"""Maximum number of failed members to list in an error message."""
 
 
 def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[tuple[Member, ...]]:
-    """The owner of ``target``, then its successors as far as the last answer named them.
+    """Return the owner of ``target``, followed by the successors that the last response listed.
 
-    ``start`` are the members or addresses to ask first, best first.
+    ``start`` contains the members or addresses to query first, in order of preference.
 
     Raises:
-        Unreachable: no owner was found; the text names the members asked and their answers.
+        Unreachable: no owner was found. The message lists the queried members and their responses.
     """
     search = _Search(target, start)
     while (peer := search.next()) is not None:
@@ -77,7 +79,8 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
         if (owner := search.find_owner()) is not None:
             if isinstance(owner, Member):
                 return (owner, *search.successors_of(owner))
-            pong = yield Ask(owner, Ping())  # of a seed, only the address is known
+            # Only the address of a seed is known, so ping it to learn its incarnation.
+            pong = yield Ask(owner, Ping())
             if isinstance(pong, Pong):
                 return (pong.member, *search.successors_of(pong.member))
             search.failed(owner, describe_refusal(pong))
@@ -85,7 +88,7 @@ def lookup(target: Identifier, start: Sequence[Member | Address]) -> Procedure[t
 
 
 def describe_refusal(reply: object) -> str:
-    """Return the text for a reply that should have been a route."""
+    """Describe an unexpected reply to a lookup request, for use in an error message."""
     if isinstance(reply, No):
         return reply.reason
     if isinstance(reply, WrongCluster):
@@ -94,14 +97,16 @@ def describe_refusal(reply: object) -> str:
 
 
 class _Search:
-    """Chooses the next peer to ask, and decides whether the owner is found."""
+    """The state of one lookup, which chooses the next peer to query and identifies the owner."""
 
     def __init__(self, target: Identifier, start: Sequence[Member | Address]) -> None:
         self._target = target
         self._end = Identifier(target - 1)
-        self._start = [_address(peer) for peer in start]  # best first
+        # The addresses to query first, in order of preference.
+        self._start = [_address(peer) for peer in start]
         self._candidates: dict[Address, Member | None] = {}
-        self._alive: list[tuple[int, Address]] = []  # not known to have failed, nearest first
+        # Candidates that are not known to have failed, sorted by their distance to the target.
+        self._alive: list[tuple[int, Address]] = []
         self._answers: dict[Address, tuple[Member, ...]] = {}
         self._failures: dict[Address, str] = {}
         for address in dict.fromkeys(self._start):
@@ -109,7 +114,7 @@ class _Search:
         self._add_members(peer for peer in start if isinstance(peer, Member))
 
     def next(self) -> Member | Address | None:
-        """The best peer not yet asked; None if all were asked, or ``ASKS_MAX``."""
+        """Return the best unqueried peer, or None if there is none or ``ASKS_MAX`` is reached."""
         if len(self._answers) + len(self._failures) >= ASKS_MAX:
             return None
         nearest_first = (address for _, address in self._alive)
@@ -132,7 +137,7 @@ class _Search:
         self._alive.remove((self._distance_to_target(address), address))
 
     def find_owner(self) -> Member | Address | None:
-        """The owner, if no other member can own the target."""
+        """Return the target's owner if the responses so far rule out all others, or else None."""
         if not self._answers:
             return None
         after = self._after()
@@ -146,36 +151,40 @@ class _Search:
         return len(self._answers) == len(self._alive) and len(self._candidates) <= SMALL_RING_MAX
 
     def _is_target_spanned(self) -> bool:
-        """Whether a list that reaches over the target names a live member behind it."""
+        """Return whether any response spans the target and lists a live member beyond it."""
         for address, members in self._answers.items():
             for member in members:
                 if not in_arc(address.identifier, self._target, member.identifier):
-                    break  # a list that reaches over the target begins with the members behind it
+                    # A response that spans the target lists the members beyond the target first.
+                    break
                 if member.address not in self._failures:
                     return True
         return False
 
     def successors_of(self, owner: Member) -> tuple[Member, ...]:
-        """The successors of the owner, as the member before it named them."""
+        """Return the owner's successors, as reported by the member that precedes the owner."""
         before = self._before()
         others = self._candidates.keys() - self._failures.keys() - {owner.address, before}
         named = [member for member in self._answers.get(before, ()) if member.address in others]
         return tuple(sorted(named, key=lambda m: distance(self._target, m.identifier)))
 
     def _distance_to_target(self, address: Address) -> int:
-        """Distance from the address to the target. An address at the target counts as behind it,
-        hence the - 1; the farthest one is the nearest behind."""
+        """Return the clockwise distance from an address to the position just before the target.
+
+        The offset of one makes an address exactly at the target count as following it. The address
+        with the largest distance is thus the first one at or after the target.
+        """
         return (self._end - address.identifier) % RING_SIZE
 
     def _after(self) -> Address:
-        """The nearest address at or behind the target."""
+        """Return the first live address at or after the target."""
         return self._alive[-1][1]
 
     def _before(self) -> Address:
         return self._alive[0][1]
 
     def format_error(self) -> str:
-        """Text for an error message: the members asked, and the outcomes."""
+        """Return an error message that lists the queried members and the outcome for each."""
         if not self._candidates:
             return "no owner found: no address is known"
         failures = [format_failure(address, why) for address, why in self._failures.items()]
@@ -209,5 +218,5 @@ def _address(peer: Member | Address) -> Address:
 
 
 def format_failure(peer: Member | Address, why: str) -> str:
-    """The reason of a failure, beginning with the name of the peer."""
+    """Return the reason for a failure, prefixed with the peer's name unless it already is."""
     return why if why.startswith((f"{peer} ", f"{peer}: ")) else f"{peer}: {why}"

@@ -1,66 +1,71 @@
-"""The Chord protocol of one member of the ring.
+"""Implements the Chord protocol for one member of the ring.
 
-Handlers (:class:`RingState`) answer at once from local state: they never wait and never ask other
-members. :class:`RingMember` has the member's own actions.
+The request handlers (:class:`RingState`) respond immediately from local state. They never block and
+never contact other members. :class:`RingMember` adds the operations that a member initiates.
 
-Chord as first published can lose its ring (Zave, "Reasoning about identifier spaces: how to make
-Chord correct", arXiv 1610.01140). This is Zave's corrected protocol, with its own names:
+Chord as originally published can break its ring (Zave, "Reasoning about identifier spaces: how to
+make Chord correct", arXiv 1610.01140). This module follows Zave's corrected protocol and its terms:
 
-- **join**: find the place, take the predecessor's list (``join.py``);
-- **stabilize**: ask the successor for its predecessor and list, and take over the list. If that
-  predecessor is nearer, ask it too and make it the successor (**adopt**). Notify the successor,
-  unless it has just named this member as its predecessor;
-- **rectify** (on notify): make the notifier the predecessor if it is nearer than the current one,
-  or if the current one is dead;
+- **join**: find the position, and copy the predecessor's successor list (``join.py``);
+- **stabilize**: ask the successor for its predecessor and list, and copy the list. If that
+  predecessor is closer, query it too and make it the successor (**adopt**). Notify the successor,
+  unless it has just reported this member as its predecessor;
+- **rectify** (on notify): make the notifier the predecessor if it is closer than the current
+  predecessor, or if the current predecessor is dead;
 - **fail**: drop a dead successor from the head of the list.
 
-Four rules keep the ring whole; without any one of them, the simulator finds a failure:
+Four rules keep the ring intact. If any of them is removed, the simulator finds a failure:
 
-1. a list is truncated before its owner, never padded (``successors.py``);
-2. a member is adopted only if it just answered itself, as the incarnation that was asked;
-3. one operation at a time changes the list; while it runs, GetNeighbours is answered with ``Busy``,
-   because an unfinished list must not be copied;
-4. only dead members are dropped (``failure_detector.py``), and only from the head.
+1. A list is truncated before it reaches its owner, and is never padded (``successors.py``).
+2. A member is adopted only if it has just responded itself, as the expected incarnation.
+3. Only one operation at a time changes the list. Meanwhile, GetNeighbours gets the reply ``Busy``,
+   because an unfinished list must not be copied.
+4. Only dead members are dropped (``failure_detector.py``), and only from the head of the list.
 
-Real clusters begin with one node and sometimes judge wrongly, so this differs from Zave's protocol:
+Real clusters start with one node and sometimes misjudge failures, so we deviate from Zave:
 
-- a ring begins with **one** member, by :meth:`RingMember.create`, which only an operator starts;
-- **candidate injection**: before stabilize asks the successor, it asks the nearest known member
-  between itself and the successor, and adopts it if it answers. So every member that was dropped by
-  mistake comes back, and two rings that learn of each other (:meth:`RingMember.reunite`) become
-  one;
-- rectify does not ping, because handlers never wait. Instead, :meth:`RingMember.probe` pings a
-  silent predecessor; the notifier repeats itself every round and is accepted once that one is dead.
+- A ring starts with **one** member, through :meth:`RingMember.create`, which only an operator
+  triggers.
+- **Candidate injection**: before stabilize queries the successor, it queries the nearest known
+  member that precedes the successor, and adopts that member if it responds. This restores every
+  member that was dropped by mistake, and merges two rings that discover each other
+  (:meth:`RingMember.reunite`).
+- Rectify does not ping, because handlers never block. Instead, :meth:`RingMember.probe` pings a
+  silent predecessor. The notifier retries every round, and is accepted once the old predecessor is
+  declared dead.
 
-The life of one incarnation::
+The life cycle of an incarnation::
 
     OUTSIDE ──create, join──▶ MEMBER ──leave──▶ LEFT
 
-**If the whole list is dead**, the member asks all other members that it knows and adopts the
-nearest that answers; the members that this skips come back as candidates. If none answers, it is
-*cut off*: it cannot know whether the others or the network failed, so it starts no new ring. It
-serves nothing, keeps its last successor and continues to ask; the first answer restores its place.
-One exception keeps small rings usable. If all but at most one member of the last ring that it knew
-*whole* have certainly ended (they left or were restarted), it continues alone. If that one member
-lives after all, :meth:`RingMember.reunite` merges the two rings. So either of two nodes continues
-without the other.
+**If all successors are dead**, the member queries the other members that it knows, and adopts the
+nearest one that responds. Any members that this skips return later as candidates. If nobody
+responds, the member is *cut off*. It cannot know whether its peers or the network have failed, so
+it does not start a new ring. It serves nothing, keeps its last successor and keeps retrying, and
+the first response restores it to the ring.
 
-**Failure detection.** One round of :meth:`PeerMaintenance.probe`, besides stabilize's requests to
-the successor::
+One exception keeps small rings usable. A member continues alone if all but at most one member of
+the last ring that it knew *completely* have definitely left or been restarted. If that one member
+is alive after all, :meth:`RingMember.reunite` merges the two rings. In a ring of two, either node
+can therefore continue without the other.
 
-    ping      the predecessor, if it has been silent since the last round; suspects of other
-              members; while the successor is suspected, the next ones of the list, so that all
-              deaths of a mass failure are found together
-    gossip    with one member of the view in turn, with more while there is fresh news (``view.py``)
-    inquire   ask the members behind each suspect when they last heard from it
+**Failure detection.** In addition to stabilize's requests to the successor, each round of
+:meth:`PeerMaintenance.probe` does the following::
+
+    ping      the predecessor, if it has been silent since the last round; members that others
+              suspect; and, while the successor is suspected, the next entries of the list, so
+              that all deaths in a mass failure are detected together
+    gossip    with the next member of the view, or with several if there is fresh news (``view.py``)
+    inquire   ask the members that follow each suspect when they last heard from it
               (``failure_detector.py``)
 
-All members ask the same witnesses about one suspect. So only a few ping it, and they soon have
-evidence. They are asked as long as the suspicion lasts.
+All members ask the same witnesses about a given suspect, so only a few members ping it, and these
+soon have evidence. The witnesses are queried for as long as the suspicion lasts.
 
-A member is *quiet* while it has no news and no suspects, and the last views that it compared were
-equal. It then gossips only every ``QUIET_ROUNDS`` rounds, and only with its nearest successors. So
-in an idle ring of any size, a round is one request and a member needs only a few connections.
+A member is *quiet* while it has no news and no suspects, and its last comparison of views found no
+difference. A quiet member gossips only every ``QUIET_ROUNDS`` rounds, and only with its nearest
+successors. In an idle ring of any size, a round thus costs one request, and each member needs only
+a few connections.
 """
 
 from __future__ import annotations
@@ -114,58 +119,65 @@ from map_reduce.messages.identifiers import (
 from map_reduce.messages.timeouts import DEAD_AFTER_S, PAUSE_S_MIN, SILENT_AFTER_S
 
 ASKED_ABOUT_MAX = 8
-"""Suspects of other members that this member remembers to ping."""
+"""Maximum number of members that are queued for a ping because other members suspect them."""
 
 NAMED_MAX = 16
-"""Members on each side of a target that a route names."""
+"""Maximum number of members that a lookup response lists on each side of the target."""
 
 DENSITY_SAMPLE = 16
-"""Nearest members whose density gives the estimated size of the ring."""
+"""Number of nearest members whose spacing is used to estimate the size of the ring."""
 
 DENSITY_ERROR_MAX = 4
-"""Largest factor by which that estimate can be wrong."""
+"""Maximum factor by which the estimated size of the ring is allowed to be off."""
 
 CLOSEST_MAX = 16
-"""Members in a route that leads on: as many as a list has. With four, if half of the ring is dead,
-one lookup in thirty finds no path."""
+"""Maximum number of next hops in a lookup response, which matches the successor list's length.
+
+With only four, one lookup in thirty finds no path if half of the ring is dead.
+"""
 
 PROBES_MAX = 3
-"""Successors that one round pings, at most; the same for suspects of others."""
+"""Maximum number of successors to ping per round. It also limits pings of others' suspects."""
 
 PARTNERS_MAX = 3
-"""Members that one round gossips with while there is fresh news."""
+"""Maximum number of members to gossip with per round while there are fresh updates to spread."""
 
 QUIET_ROUNDS = 8
-"""Rounds between two exchanges of a quiet member."""
+"""Number of rounds between gossip exchanges while a member has no updates and no suspects."""
 
 QUIET_PARTNERS = 4
-"""Successors with which a quiet member gossips in turn. By default these hold the copies of its
-blocks, and each is asked often enough to keep its connection open."""
+"""Number of nearest successors with which a quiet member gossips in turn.
+
+By default, these successors hold the replicas of the member's blocks. Each is contacted often
+enough to keep its connection open.
+"""
 
 WITNESSES = 3
-"""Members that one round asks about one suspect (SWIM's k)."""
+"""Number of members to ask about each suspect per round (k in the SWIM paper)."""
 
 SUSPECTS_MAX = 8
-"""Suspects that one round asks about."""
+"""Maximum number of suspects to ask witnesses about per round."""
 
 INQUIRIES_MAX = 6
-"""Members that one round asks about suspects, in total."""
+"""Maximum total number of witnesses to query per round."""
 
 _NAMES_ITSELF = (Pong, Neighbours)
-"""Answers that name the member that gave them."""
+"""Response types that identify the member that sent them."""
 
 LAST_RESORTS_MAX = 64
-"""Members that are asked if the whole list is dead."""
+"""Maximum number of other members to try if all successors are dead."""
 
 REUNITE_S_MIN, REUNITE_S_MAX = 1.0, 30.0
-"""Between two looks for another ring. Nodes that start together can begin several rings, so the
-first looks follow one another quickly."""
+"""Minimum and maximum interval between searches for a separate ring to merge with.
+
+Nodes that start simultaneously can form several rings, so the interval is short at first.
+"""
 
 REUNITE_GROWTH = 1.5
 
 
 class MemberStatus(Enum):
-    """The stage of life of an incarnation."""
+    """The life cycle state of an incarnation: not yet joined, in the ring, or departed."""
 
     OUTSIDE = "outside"
     MEMBER = "member"
@@ -173,9 +185,9 @@ class MemberStatus(Enum):
 
 
 class RingState:
-    """One incarnation's knowledge of the ring, and its answers to requests.
+    """A member's local state of the ring, and the handlers that respond to ring requests.
 
-    :class:`RingMember` documents the arguments.
+    See :class:`RingMember` for the arguments.
     """
 
     def __init__(
@@ -196,7 +208,8 @@ class RingState:
         self.predecessor: Member | None = None
         self.successors: tuple[Member, ...] = ()
         self.cut_off = False
-        self._whole_ring: tuple[Member, ...] = ()  # the other members, if the last list named all
+        # All other members if the last successor list covered the whole ring, or else empty.
+        self._whole_ring: tuple[Member, ...] = ()
         self.fingers = FingerTable(me)
         self.acquaintances = Acquaintances(me, view_max)
         self.detector = detector or FailureDetector(
@@ -206,27 +219,29 @@ class RingState:
             pause_s_max=pause_s_max,
             others=self.acquaintances.view,
         )
-        self._asked_about: dict[Member, None] = {}  # suspects of other members, to be pinged
+        # Members that other members suspect, which this member will ping as a witness.
+        self._asked_about: dict[Member, None] = {}
         self._successors_max = successors_max
         self._stabilizing = False
         self._failed_this_round: set[Member] = set()
-        self._views_differ = True  # whether the last exchange of gossip found a difference
+        # Whether the last gossip exchange found a difference between the two views.
+        self._views_differ = True
         self.on_death: Callable[[Member], None] = lambda member: None
-        """Called when the detector has declared a member dead."""
+        """Callback that is invoked when the failure detector declares a member dead."""
 
     @property
     def joined(self) -> bool:
-        """Whether this member is in the ring, or was until it was cut off."""
+        """Whether this member has joined the ring and not left it, even if it is now cut off."""
         return self.standing is MemberStatus.MEMBER
 
     @property
     def serves(self) -> bool:
-        """Whether this member can answer for the ring and for its keys."""
+        """Whether this member has joined and is not cut off, so it can serve lookups and keys."""
         return self.joined and not self.cut_off
 
     @property
     def successor(self) -> Member:
-        """The first of the list; this member itself if it is alone. Only for joined members."""
+        """The immediate successor, or this member itself if it is alone. Valid only once joined."""
         return self.successors[0]
 
     @property
@@ -234,15 +249,18 @@ class RingState:
         return len(self.successors) == 1 and self.successors[0] == self.me
 
     def owns(self, identifier: Identifier) -> bool:
-        """Whether the identifier lies in (predecessor, me]; False if the predecessor is unknown."""
+        """Return whether the identifier is in (predecessor, me], or False with no predecessor."""
         if not self.serves or self.predecessor is None:
             return False
         return in_arc(self.predecessor.identifier, identifier, self.me.identifier)
 
     @property
     def _view_is_complete(self) -> bool:
-        """Whether the view holds the whole ring, estimated from the density of the nearest members,
-        or is full. A view that is still filling has gaps."""
+        """Whether the membership view is full or appears to contain the whole ring.
+
+        The ring's size is estimated from the spacing of the nearest members. A view that is still
+        filling up has gaps.
+        """
         living = self.acquaintances.view()
         if self.acquaintances.members.is_full or not living:
             return True
@@ -257,8 +275,10 @@ class RingState:
         return self.detector.suspects(member)
 
     def members(self) -> tuple[Member, ...] | None:
-        """All known members of the ring, this one first and then clockwise; None if the ring can be
-        larger than the view, or if this member is cut off."""
+        """Return all known members of the ring, clockwise from and including this member.
+
+        Return None if the ring might be larger than the view, or if this member is cut off.
+        """
         if not self.serves or self.acquaintances.members.is_full:
             return None
         others = {*self.acquaintances.view(), *self.successors} - {self.me}
@@ -267,14 +287,15 @@ class RingState:
         return (self.me, *sorted(others, key=lambda m: distance(here, m.identifier)))
 
     def contacts(self) -> tuple[Address, ...]:
-        """Addresses through which a later incarnation can join."""
+        """Return addresses through which this node can rejoin the ring after a restart."""
         known = [member.address for member in (*self.successors, *self.acquaintances.view())]
         return tuple(dict.fromkeys([*known, *self.acquaintances.remembered()]))
 
     def heard_from(self, member: Member) -> None:
-        """Note a request or reply of any kind from this incarnation of the member."""
+        """Record that a request or reply of any kind was received from this incarnation."""
         if member == self.me:
-            return  # this member's own answers say nothing about others
+            # A member's replies to itself do not show that it can reach anyone else.
+            return
         self.detector.note_alive(member)
         if self.acquaintances.members.is_gone(member) and not self.detector.ended(member):
             self.acquaintances.members.note_alive(member, self._now_s())
@@ -296,8 +317,11 @@ class RingState:
         self.fingers.forget(member)
 
     def _merge(self, sightings: Collection[Sighting], *, news: bool) -> None:
-        """Take over sightings, except that a member lives if this one knows that it has ended. A
-        member whose death is refuted gets its full patience again."""
+        """Merge received sightings into the membership view.
+
+        A claim that a member is alive is ignored if that member is known to have left or been
+        restarted. If a member's death is refuted, its failure timeout starts over.
+        """
         ended = self.detector.ended
         believed = [
             sighting for sighting in sightings if sighting.gone or not ended(sighting.member)
@@ -315,7 +339,7 @@ class RingState:
                 self.detector.refuted(member)
 
     def handle(self, message: Message, sender: Member | None = None) -> Message | None:
-        """The immediate answer to a message of the ring; None for any other message."""
+        """Return the response to a ring protocol message, or None for any other message."""
         match message:
             case GetNeighbours():
                 return Busy() if self._stabilizing else self._neighbours()
@@ -342,7 +366,7 @@ class RingState:
         return Neighbours(self.me, self.predecessor, self.successors)
 
     def _place(self) -> Place:
-        """All that this member knows of the ring, for an outside observer, even during a change."""
+        """Return this member's full ring state for an outside observer, even during a change."""
         known = [*self.successors, *self.acquaintances.view()]
         known += [self.predecessor] if self.predecessor is not None else []
         others = [member for member in dict.fromkeys(known) if member != self.me]
@@ -358,7 +382,7 @@ class RingState:
         )
 
     def _refusal(self) -> No | None:
-        """The reason why this member does not serve, or None if it does."""
+        """Return a rejection that explains why this member is not serving, or None if it is."""
         if not self.joined:
             ever = "yet" if self.standing is MemberStatus.OUTSIDE else "any more"
             return No(f"{self.me} is not in the ring {ever}")
@@ -366,7 +390,7 @@ class RingState:
 
     @property
     def why_cut_off(self) -> str:
-        """What people should know and do if this member is cut off; otherwise ""."""
+        """A message that tells the operator what to do if this member is cut off, or else ""."""
         if not self.cut_off:
             return ""
         others = [str(member) for member in self._whole_ring or self.successors]
@@ -377,7 +401,7 @@ class RingState:
         )
 
     def _rectify(self, notifier: Member) -> Message:
-        """Zave's ``Rectify``; :meth:`probe` has done the ping already."""
+        """Handle a notification (Zave's ``Rectify``). The ping is left to :meth:`probe`."""
         if not self.joined:
             return self._refusal() or Done()
         self.heard_from(notifier)
@@ -395,7 +419,7 @@ class RingState:
         return Done()
 
     def _handle_leaving(self, message: Leaving) -> Message:
-        """Treat the leaving member as dead; stabilize then drops it."""
+        """Mark a departing member as dead, so that stabilization drops it."""
         self.detector.left(message.member)
         self._mark_gone(message.member)
         named = (*message.successors, *([message.predecessor] if message.predecessor else []))
@@ -403,8 +427,10 @@ class RingState:
         return Done()
 
     def _answer_inquiry(self, members: Iterable[Member]) -> Accounts:
-        """What this member itself has heard from ``members``. It will ping them, too, unless it is
-        in no ring: then it can report only its own earlier incarnations."""
+        """Report when this member last heard from each of ``members``, and queue pings to them.
+
+        A member that is not in a ring can report only on incarnations at its own address.
+        """
         accounts = []
         for member in members:
             if member.address == self.me.address:
@@ -420,7 +446,7 @@ class RingState:
         return Accounts(tuple(accounts))
 
     def _answer_gossip(self, message: Gossip, asker: Member | None) -> Gossiped:
-        """Take over the asker's news, and return what the asker does not know. See ``view.py``."""
+        """Merge the sender's membership updates, and return those it is missing (``view.py``)."""
         now_s = self._now_s()
         members = self.acquaintances.members
         rest = members.differing(message.digests, asker, now_s)
@@ -429,17 +455,18 @@ class RingState:
         return Gossiped(members.news(now_s), rest)
 
     def _route(self, target: Identifier) -> Route:
-        """One step of a lookup (``lookup.py``): the likely owner, and members after and before it.
+        """Serve one lookup step (``lookup.py``): return the likely owner and the members near it.
 
-        The next member to ask is never a suspect, but a suspect is named if it can be the owner: a
-        wrongly suspected member must not lose its keys to the next one.
+        Suspects are avoided as next hops. However, a suspect is listed if it might be the owner,
+        because a wrongly suspected member must not lose its keys to its successor.
         """
         listed = [m for m in self.detector.living(self.successors) if m != self.me]
         here = self.me.identifier
         if self.owns(target):
             view = self.acquaintances.view()
             if len(listed) < min(self._successors_max, len(view)):
-                # The list grows only when the successor answers, and that can be frozen.
+                # The list grows only when the successor responds, and the successor might be
+                # frozen, so fill the list from the view.
                 near = self.detector.living(view[: self._successors_max])
                 listed = sorted({*listed, *near}, key=lambda m: distance(here, m.identifier))
             return Route(True, (self.me, *listed[: self._successors_max]))
@@ -449,7 +476,8 @@ class RingState:
         places = sorted(((m.identifier - here) % RING_SIZE, m) for m in {*listed, *seen})
         known = [member for _, member in places]
         at = bisect_left(places, (distance(here, target),))
-        before = self.predecessor  # the owner, if it is so new that few members know it
+        # The predecessor might be the owner, and have joined so recently that few members know it.
+        before = self.predecessor
         if at < len(known):
             members = [*known[at : at + NAMED_MAX], *known[max(0, at - NAMED_MAX) : at][::-1]]
         else:
@@ -467,11 +495,12 @@ class RingState:
 
 
 class PeerMaintenance(RingState):
-    """Adds the requests that detect failures: pings, gossip, and inquiries about suspects."""
+    """Extends the ring state with failure detection: pings, gossip and queries about suspects."""
 
     _suspect_rotation = 0
     _quiet_rounds = 0
-    _predecessor_heard_s: float | None = None  # its last sign of life, as of the last round
+    # The time of the predecessor's last sign of life, as of the previous round.
+    _predecessor_heard_s: float | None = None
 
     @property
     def _is_quiet(self) -> bool:
@@ -499,7 +528,10 @@ class PeerMaintenance(RingState):
         yield from self._inquire()
 
     def _ping_silent_predecessor(self) -> Procedure[None]:
-        """A live predecessor asks this member in each of its rounds, so it seldom needs a ping."""
+        """Ping the predecessor if it has been silent since the previous round.
+
+        A live predecessor contacts this member in every round, so it rarely needs a ping.
+        """
         if (peer := self.predecessor) is None:
             return
         if self.detector.heard_s(peer) in (None, self._predecessor_heard_s):
@@ -507,7 +539,7 @@ class PeerMaintenance(RingState):
         self._predecessor_heard_s = self.detector.heard_s(peer)
 
     def _ping_unless_failed(self, peer: Member) -> Procedure[None]:
-        """Ping the peer unless it failed in this round: each failure costs a timeout."""
+        """Ping the peer unless it already failed in this round, as each failure costs a timeout."""
         if peer not in self._failed_this_round:
             yield from self._ping(peer)
 
@@ -535,7 +567,7 @@ class PeerMaintenance(RingState):
             self._merge(reply.rest, news=False)
 
     def _inquire(self) -> Procedure[None]:
-        """Ask the witnesses of each suspect, with one message for all suspects of one witness."""
+        """Query the witnesses of each suspect, sending a single request to each witness."""
         suspects = [
             member for member in self.detector.list_suspects() if not self.believed_dead(member)
         ]
@@ -560,9 +592,9 @@ class PeerMaintenance(RingState):
                     self.detector.note_abstention(witness)
 
     def _witnesses(self, suspect: Member) -> list[Member]:
-        """The nearest members behind the suspect that are not suspected themselves."""
-        # The detector waits for the members that can confirm a death, so those are asked first.
-        # Nodes that abstain can be waiting for this very verdict, in order to join.
+        """Return the nearest unsuspected members that follow the suspect on the ring."""
+        # Prefer members that can confirm a death, because the detector waits for them. A node that
+        # abstains might be waiting for this very verdict before it can join.
         able = (
             member
             for abstains in (False, True)
@@ -573,7 +605,7 @@ class PeerMaintenance(RingState):
         return list(islice(able, WITNESSES))
 
     def _track_contacts(self, procedure: Procedure[T]) -> Procedure[T]:
-        """Run the procedure, answer its requests to this member, and note which peers answered."""
+        """Run a procedure, serving requests to this member locally and tracking who responds."""
         return translated(procedure, self._ask_and_track)
 
     def _ask_and_track(self, ask: Ask) -> Procedure[Message]:
@@ -589,23 +621,28 @@ class PeerMaintenance(RingState):
         return reply
 
     def _ask(self, peer: Member, message: Message) -> Procedure[Message | None]:
-        """The reply of this incarnation of the peer, or None; notes life and silence."""
+        """Send a request, and report its outcome to the failure detector.
+
+        Return the reply, or None if the request failed or a different incarnation responded.
+        """
         try:
             reply = yield Ask(peer, message)
         except ClusterError as error:
             self.failed(peer, error)
             if isinstance(message, HeardOf) and not isinstance(error, NotListening):
-                self.detector.note_own_fault()  # a healthy member is silent: is this one cut off?
+                # The witness was not a suspect, so its silence suggests that we might be cut off.
+                self.detector.note_own_fault()
             return None
         answered = reply.member if isinstance(reply, _NAMES_ITSELF) else peer
         self.heard_from(answered)
         if answered != peer:
+            # Another incarnation responded, so the detector already knows that ``peer`` is gone.
             self._mark_gone(peer)
-            return None  # another incarnation: the detector knows that this one has ended
+            return None
         return reply
 
     def _ask_neighbours(self, peer: Member) -> Procedure[Neighbours | None]:
-        """The peer's neighbours, or None if it is busy, silent or in no ring."""
+        """Return the peer's neighbours, or None if it is busy, unresponsive or not in a ring."""
         reply = yield from self._ask(peer, GetNeighbours())
         if not isinstance(reply, Neighbours):
             return None
@@ -630,21 +667,21 @@ class PeerMaintenance(RingState):
 
 
 class RingMember(PeerMaintenance):
-    """The state of one member, its answers, and the steps that keep it in its place.
+    """A member of the Chord ring, with its state, request handlers and maintenance procedures.
 
-    Not thread-safe: the caller holds one lock around each step of a procedure, each :meth:`handle`
-    and each read, and releases it while an Ask is under way.
+    This class is not thread-safe. The caller must hold a lock during each step of a procedure, each
+    call of :meth:`handle` and each read, and release the lock while an ``Ask`` is in flight.
 
     Args:
-        me: address and incarnation; a new incarnation is a new object.
-        now_s: monotonic seconds, for the detector.
-        successors_max: length of the successor list.
-        dead_after_s: refused connections after which a member may be called dead.
-        silence_s: silence after which a member may be called dead.
-        pause_s_max: a longer gap between signs that this process runs is a pause
-            (``failure_detector.py``); more than the interval of ticks plus one request timeout.
-        view_max: members in the view (``view.py``).
-        detector: replaces the usual one.
+        me: this member's address and incarnation. Each incarnation needs a new object.
+        now_s: returns the monotonic time in seconds, for the failure detector.
+        successors_max: maximum length of the successor list.
+        dead_after_s: seconds of refused connections after which a member can be declared dead.
+        silence_s: seconds of silence after which a member can be declared dead.
+        pause_s_max: a longer gap in this process's activity counts as a pause
+            (``failure_detector.py``). It must exceed the tick interval plus one request timeout.
+        view_max: maximum number of members in the membership view (``view.py``).
+        detector: a replacement for the default failure detector.
     """
 
     _stabilized_place: tuple[Member | None, tuple[Member, ...]] = (None, ())
@@ -652,10 +689,10 @@ class RingMember(PeerMaintenance):
     _reunite_s = REUNITE_S_MIN
     _next_reunion_s: float | None = None
     settled = False
-    """Whether the last stabilize changed nothing since the one before it."""
+    """Whether the predecessor and successors were unchanged in the last stabilization round."""
 
     def create(self) -> None:
-        """Begin a new ring. Only an operator does this; it is never a recovery from an error."""
+        """Start a new ring. Only an operator triggers this; it is never used for error recovery."""
         self._enter(self.me, (self.me,))
 
     def _enter(self, predecessor: Member, successors: tuple[Member, ...]) -> None:
@@ -665,11 +702,11 @@ class RingMember(PeerMaintenance):
         self.cut_off = False
 
     def join(self, seeds: Sequence[Address]) -> Procedure[None]:
-        """Join the ring that the seeds are members of.
+        """Join the ring that the seeds belong to.
 
         Raises:
-            Unreachable: no seed leads to the ring; the text names each with its answer.
-            Refused: the ring is busy or changing at that place; trying again can help.
+            Unreachable: no seed leads to the ring. The message lists each seed's response.
+            Refused: the ring is busy or changing at that position. A retry can succeed.
         """
         self.acquaintances.remember_seeds(seeds)
         place = yield from find_join_position(self.me, seeds)
@@ -679,8 +716,10 @@ class RingMember(PeerMaintenance):
         self._learn([place.predecessor, *place.successors])
 
     def leave(self) -> Procedure[None]:
-        """Leave in order, so that the predecessor drops this member at once. A neighbour that
-        cannot be told finds this member dead later."""
+        """Leave the ring gracefully, so that the predecessor drops this member immediately.
+
+        A neighbour that cannot be notified later detects this member as dead.
+        """
         if not self.joined:
             return
         leaving = Leaving(self.me, self.predecessor, self.successors)
@@ -691,7 +730,7 @@ class RingMember(PeerMaintenance):
             yield from self._send(peer, leaving)
 
     def maintain(self) -> Procedure[None]:
-        """Run one round. After an error the next round does what is left."""
+        """Run one maintenance round. If it fails, the next round does the remaining work."""
         yield from self.stabilize()
         yield from self.probe()
         yield from self.fix_finger()
@@ -704,11 +743,11 @@ class RingMember(PeerMaintenance):
                 yield from self.reunite()
 
     def pause_s(self, interval_s: float) -> float:
-        """Seconds to wait until the next round: fewer while the neighbours change."""
+        """Return the delay until the next round, which is shorter while neighbours are changing."""
         return interval_s if self.settled else interval_s / 5
 
     def stabilize(self) -> Procedure[None]:
-        """Zave's ``Stabilize``, after candidate injection. Does nothing while another one runs."""
+        """Run candidate injection and Zave's ``Stabilize``, unless they are already running."""
         if self._stabilizing or not self.joined:
             return
         self._failed_this_round.clear()
@@ -751,7 +790,7 @@ class RingMember(PeerMaintenance):
             yield from self._notify_successor()
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
-        """Make the member the successor if it answers; return whether it did."""
+        """Make ``nearer`` the successor if it responds, and return whether it was adopted."""
         view = yield from self._ask_neighbours(nearer)
         if view is None:
             return False
@@ -760,7 +799,7 @@ class RingMember(PeerMaintenance):
         return True
 
     def _follow(self, view: Neighbours) -> None:
-        """Set the successor list to the member that answered, then its own list."""
+        """Set the successor list to the responding member, followed by that member's own list."""
         self.successors = self._list_from(view.member, view.successors)
         self.cut_off = False
         whole = covers_whole_ring(self.me, view.member, view.successors)
@@ -770,7 +809,7 @@ class RingMember(PeerMaintenance):
         return truncate_successors(self.me, head, rest, self._successors_max)
 
     def _candidate(self) -> Member | None:
-        """The nearest known member before the successor (candidate injection)."""
+        """Return the nearest unsuspected member before the successor, for candidate injection."""
         here = self.me.identifier
         reach = distance(here, self.successor.identifier) or RING_SIZE
         for member in self.acquaintances.view():
@@ -786,7 +825,7 @@ class RingMember(PeerMaintenance):
         ) and not self.suspects(member)
 
     def _drop_successor(self) -> Procedure[None]:
-        """Drop the dead head of the list."""
+        """Drop the dead first successor. If none remain, fall back on other known members."""
         dropped, *rest = self.successors
         self.acquaintances.remember_dropped(dropped)
         self.fingers.forget(dropped)
@@ -804,7 +843,7 @@ class RingMember(PeerMaintenance):
             yield from self._reconnect()
 
     def _reconnect(self) -> Procedure[None]:
-        """While cut off, ask for a member that answers, to make it a candidate."""
+        """Search for a responsive member through which this cut-off member can rejoin the ring."""
         view = yield from self._ask_neighbours(self.successor)
         if view is not None:
             self._follow(view)
@@ -816,7 +855,7 @@ class RingMember(PeerMaintenance):
         yield from self._ask_remembered()
 
     def _last_resorts(self) -> list[Member]:
-        """The members to ask if the whole list is dead, nearest clockwise first."""
+        """Return the members to try if all successors are dead, in clockwise order."""
         known = {*self.acquaintances.view(), *self.fingers.members()}
         if self.predecessor is not None:
             known.add(self.predecessor)
@@ -826,7 +865,7 @@ class RingMember(PeerMaintenance):
         )
 
     def _is_last_of_its_ring(self) -> bool:
-        """Whether all but at most one member of the last whole ring have certainly ended."""
+        """Return whether all but at most one peer of the last known ring are definitely gone."""
         vanished = [m for m in self._whole_ring if not self.detector.ended(m)]
         return bool(self._whole_ring) and len(vanished) <= 1
 
@@ -834,10 +873,11 @@ class RingMember(PeerMaintenance):
         if not self.alone:
             yield from self._send(self.successor, Notify(self.me))
         elif self.predecessor is not None and self.believed_dead(self.predecessor):
-            self.predecessor = self.me  # a joiner died before it became the successor
+            # The predecessor was a joining node that died before it became the successor.
+            self.predecessor = self.me
 
     def fix_finger(self) -> Procedure[None]:
-        """Look up one finger, or none if the view holds the whole ring."""
+        """Refresh one finger, unless the membership view contains the whole ring."""
         if not self.joined or self.alone or len(self.successors) < self._successors_max:
             return
         if self._view_is_complete and not self.acquaintances.members.is_full:
@@ -854,8 +894,11 @@ class RingMember(PeerMaintenance):
             self.fingers.found(start, owner)
 
     def reunite(self) -> Procedure[None]:
-        """Look up this member from one remembered address. If another ring answers, this member's
-        successor there becomes a candidate, and the two rings become one."""
+        """Look up this member's position through a remembered address, to find a separate ring.
+
+        If another ring responds, this member's successor in that ring becomes a candidate, and the
+        two rings merge.
+        """
         if self.joined:
             yield from self._ask_remembered()
 
@@ -868,21 +911,22 @@ class RingMember(PeerMaintenance):
             members = yield from lookup(self.me.identifier, [address])
         except ClusterError:
             return
-        if isinstance(pong, Pong):  # pong.member was perhaps dropped by mistake
+        # Add the responder to the view, because it might have been dropped by mistake.
+        if isinstance(pong, Pong):
             self.heard_from(pong.member)
             self._learn([pong.member])
         yield from self._ping_candidate(members[0])
 
     def _ping_candidate(self, member: Member) -> Procedure[None]:
-        """Make the member a candidate if it answers, even if it was believed dead."""
+        """Ping a member, and make it a successor candidate if it responds, even if thought dead."""
         if (yield from self._ping(member)):
             self._learn([member])
 
     def lookup(self, target: Identifier) -> Procedure[tuple[Member, ...]]:
-        """The owner of the target, and its successors; the search starts at this member.
+        """Return the target's owner and the owner's successors, starting the search at this member.
 
         Raises:
-            Unreachable: no owner was found; the text names the members asked.
+            Unreachable: no owner was found. The message lists the queried members.
         """
         if self.owns(target):
             return self._route(target).members

@@ -1,23 +1,23 @@
-"""Choose the members that store a block, so that all nodes have about the same load.
+"""Chooses the members that store a block, so that all nodes have about the same load.
 
-Consistent hashing alone is uneven: of n nodes, one owns about log n times its share of the ring.
-The Chord paper solves this with virtual nodes (SIGCOMM 2001, section 6.2). But a client that stores
-the blocks of a job lists their names anyway, so each block can get the best of several names. With
-d names, the fullest of n nodes has log log n / log d above its share (Azar, Broder, Karlin and
-Upfal, "Balanced allocations", 1994; for rings: Byers, Considine and Mitzenmacher, "Simple load
-balancing for distributed hash tables", 2003). Readers need not know of it.
+Plain consistent hashing is uneven: among n nodes, one owns about log n times the average. The Chord
+paper solves this with virtual nodes (SIGCOMM 2001, section 6.2). However, a client that stores a
+job's blocks lists their names anyway, so it can choose the best of several names for each block.
+With d names, the load of the fullest node exceeds the average by log log n / log d (Azar, Broder,
+Karlin and Upfal, "Balanced allocations", 1994; for rings: Byers, Considine and Mitzenmacher,
+"Simple load balancing for distributed hash tables", 2003). Readers need not know about this choice.
 
-The load that is balanced is what the *owners* own. Readers ask them first, and they do the repairs.
-The copies of a block go to the nodes behind its owner, so this also balances what all nodes hold.
-(Balancing what they hold would leave some nodes owning several times their share.)
+We balance the data that each node *owns*, because owners serve reads first and perform repairs. A
+block's copies go to the nodes that follow its owner, so the stored data is balanced as well.
+(Balancing the stored data directly would leave some nodes owning several times the average.)
 
-The known members and loads can be out of date, and other clients place blocks at the same time.
-That costs some balance and nothing else, because a block is always where its name says.
+The known members and loads can be stale, and other clients place blocks concurrently. This affects
+only the balance, because a block's location always follows from its name.
 
-The replica group of a key is its owner and the next distinct successors (Dabek et al., CFS, SOSP
-2001, section 4.1), or all members if the ring is smaller than the group. It says where to *put*
-and where to *look* for copies. It is no quorum of a mutable record, because one change of the
-ring makes two groups whose majorities need not overlap.
+The replica group of a key consists of its owner and the next distinct successors (Dabek et al.,
+CFS, SOSP 2001, section 4.1), or of all members if the ring is smaller than the group. The group
+determines where to *store* copies and where to *look* for them. It cannot serve as the quorum for a
+mutable record, because a single ring change creates two groups whose majorities need not overlap.
 """
 
 from __future__ import annotations
@@ -29,17 +29,20 @@ from map_reduce.messages import names
 from map_reduce.messages.identifiers import Identifier, Member, identifier_of
 
 CHOICES = 4
-"""Possible names of a block. Each costs one SHA-1 and no message. Over 200 nodes the fullest has
-1.5 times its share with two, 1.2 with four, 1.1 with eight, and 5 with one."""
+"""Number of candidate names for each block. Each candidate costs one SHA-1 and no messages.
+
+With 200 nodes, the fullest node has 5 times the average load with one name, 1.5 times with two,
+1.2 times with four, and 1.1 times with eight.
+"""
 
 
 class BlockPlacement:
-    """Chooses names for blocks and counts the load of each owner.
+    """Chooses among candidate names for blocks, and tracks the load of each owner.
 
     Args:
-        members: known members of the ring, in any order. If there are none, every block gets its
-            first name.
-        loads: what members already own, in bytes or any other unit; a missing member owns nothing.
+        members: the known members of the ring, in any order. If there are none, every block gets
+            its first candidate name.
+        loads: each member's existing load, in bytes or any other unit. The default load is zero.
     """
 
     def __init__(
@@ -51,17 +54,19 @@ class BlockPlacement:
         self.loads: dict[Member, float] = {member: known.get(member, 0) for member in self._ring}
 
     def owner(self, name: str) -> Member:
-        """The owner of a block with this name, if the ring has exactly these members."""
+        """Return the owner of a block with this name, assuming that the known members are exact."""
         at = bisect_left(self._places, identifier_of(name))
         return self._ring[at % len(self._ring)]
 
     def choose(self, names: Sequence[str], size: float) -> str:
-        """The one of d ``names`` whose owner has the least load. ``size`` is added to that load.
+        """Return the name whose owner has the lowest load, and add ``size`` to that load.
 
-        placement = BlockPlacement(members)
-        for key in range(1_000_000):
-            placement.choose([f"{key}~{choice}" for choice in range(d)], 1)
-        placement.loads  # keys by owner
+        For example, with ``d`` names per key::
+
+            placement = BlockPlacement(members)
+            for key in range(1_000_000):
+                placement.choose([f"{key}~{choice}" for choice in range(d)], 1)
+            placement.loads  # number of keys per owner
         """
         if not self._ring:
             return names[0]
@@ -72,25 +77,26 @@ class BlockPlacement:
 
 
 def replica_group(route: Sequence[Member], replicas: int) -> tuple[Member, ...]:
-    """The first ``replicas`` distinct nodes of a lookup's answer, the owner first."""
+    """Return the first ``replicas`` distinct nodes of a lookup result, starting with the owner."""
     group = {member.address: member for member in reversed(route)}
     distinct = [member for member in route if group[member.address] is member]
     return tuple(distinct[:replicas])
 
 
 def copies_wanted(name: str, members: int) -> int:
-    """How many members of a replica group of this size must hold the block."""
+    """Return how many copies a block needs in a replica group with this many members."""
     return intermediate_copies(members) if names.is_intermediate(name) else members
 
 
 def intermediate_copies(members: int) -> int:
-    """The copies of data between stages: one more than a job's record can lose members.
+    """Return how many copies an intermediate block needs in a group with this many members.
 
-    Of two members both have a copy, because a job outlives the one that does not keep its record.
+    This is one more than the number of members that a job's record can afford to lose. In a group
+    of two, both get a copy, because a job survives the loss of the node without its record.
     """
     return min(members, max(2, (members + 1) // 2))
 
 
 def majority(members: int) -> int:
-    """The smallest number of members that is more than half."""
+    """Return the smallest number of members that forms a majority."""
     return members // 2 + 1

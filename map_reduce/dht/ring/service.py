@@ -1,8 +1,9 @@
-"""Run the ring's protocol on a real node, with a lock and a transport.
+"""Runs the ring protocol on a real node, using a lock and a transport.
 
-:class:`RingService` owns the RingMember: each step of a procedure and each answer runs under its
-lock, and the lock is never held while a peer is asked. Maintenance is one loop, so a member has at
-most one operation in flight, as the protocol demands. Lookups only read and can run in any thread.
+:class:`RingService` owns the ``RingMember``. Each step of a procedure and each request handler runs
+under the service's lock, which is never held during a request to a peer. Maintenance runs in a
+single loop, so a member has at most one operation in flight, as the protocol requires. Lookups are
+read-only, and can run in any thread.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ JOIN_S_MAX = 10.0
 JOIN_RETRY_S = 0.3
 
 SLOW_JOIN_S_MAX = 60.0
-"""The limit if members accept connections but answer too late, as when many nodes start at once."""
+"""Time limit for joining if members connect but respond late, as when many start together."""
 
 
 class RingService:
-    """Runs one RingMember.
+    """A thread-safe wrapper that runs a ``RingMember`` over real connections.
 
     Args:
-        interval_s: between two rounds of maintenance, once the neighbours have settled.
+        interval_s: seconds between maintenance rounds, once the neighbours have settled.
     """
 
     def __init__(
@@ -50,50 +51,51 @@ class RingService:
         member.on_death = lambda dead: log.info("%s is considered dead", dead)
 
     def handle(self, message: Message, sender: Member | None) -> Message | None:
-        """The member's immediate answer; None if the message does not belong to the ring."""
+        """Return the response to a ring protocol message, or None for any other message."""
         with self._lock:
             if sender is not None:
                 self._member.heard_from(sender)
             return self._member.handle(message, sender)
 
     def view(self) -> tuple[Member | None, tuple[Member, ...]]:
-        """The current predecessor and successors."""
+        """Return this node's current predecessor and successors."""
         with self._lock:
             return self._member.predecessor, self._member.successors
 
     def members(self) -> tuple[Member, ...] | None:
-        """All members that this one knows of; None if it cannot know all."""
+        """Return all known members of the ring, or None if this node cannot know all of them."""
         with self._lock:
             return self._member.members()
 
     def why_cut_off(self) -> str:
-        """What people should know and do if this node is cut off; otherwise ""."""
+        """Return a message that tells the operator what to do if this node is cut off, or ""."""
         with self._lock:
             return self._member.why_cut_off
 
     def has_left(self, member: Member) -> bool:
-        """Whether this node has heard that the member left in order; otherwise it died."""
+        """Return whether the member is known to have left gracefully, as opposed to dying."""
         with self._lock:
             return self._member.acquaintances.members.has_left(member)
 
     def create(self, seeds: Sequence[Address] = ()) -> None:
-        """Begin a ring; regularly ask ``seeds`` whether they are in another one."""
+        """Start a new ring, and periodically check whether ``seeds`` belong to a different one."""
         with self._lock:
             self._member.create()
             self._member.acquaintances.remember_seeds(seeds)
 
     def remember_seeds(self, seeds: Sequence[Address]) -> None:
-        """Regularly ask these, too, whether they are in another ring."""
+        """Add addresses to check periodically for a separate ring that this ring can merge with."""
         with self._lock:
             self._member.acquaintances.remember_seeds(seeds)
 
     def join(self, seeds: Sequence[Address]) -> None:
-        """Join the ring of one of ``seeds``; failures that can pass are retried for 10 seconds.
+        """Join the ring that one of ``seeds`` belongs to, retrying failures for 10 seconds.
 
-        If members are slow, each try waits twice as long for them, and the node tries for a minute.
+        If members respond slowly, each retry doubles the request timeout, and the node keeps trying
+        for a minute.
 
         Raises:
-            ClusterError: why the node could not join.
+            ClusterError: the node could not join.
         """
         began_s = self._clock.now_s()
         limit_s = JOIN_S_MAX
@@ -102,9 +104,8 @@ class RingService:
             overdue_at_s = self._peers.overdue_at_s
             try:
                 self._run_procedure(self._member.join(seeds), timeout_s)
-                self._run_procedure(
-                    self._member.stabilize()
-                )  # so that others see this node at once
+                # Stabilize right away, so that other members see this node immediately.
+                self._run_procedure(self._member.stabilize())
                 return
             except ClusterError as error:
                 if self._peers.overdue_at_s > overdue_at_s:
@@ -116,7 +117,7 @@ class RingService:
             self._closing.wait(JOIN_RETRY_S)
 
     def leave(self) -> None:
-        """Tell the neighbours; those that cannot be told find out by themselves."""
+        """Leave the ring and notify the neighbours. Unreachable ones detect the departure later."""
         self._closing.set()
         try:
             self._run_procedure(self._member.leave())
@@ -124,24 +125,27 @@ class RingService:
             log.info("left the ring, but some nodes could not be notified: %s", error)
 
     def locate(self, target: Identifier) -> tuple[Member, ...]:
-        """The owner of a place on the ring, and its successors.
+        """Return the owner of a ring position, followed by the owner's successors.
 
         Raises:
-            Unreachable: no node that knows the owner answers.
+            Unreachable: no node that knows the owner responds.
         """
         return perform(self._member.lookup(target), self._peers.ask, self._lock)
 
     def maintain(self) -> None:
-        """Run one round of the protocol. Only one thread calls this."""
+        """Run one round of ring maintenance. Only one thread may call this method."""
         self._run_procedure(self._member.maintain())
 
     def pause_s(self) -> float:
-        """Seconds to wait until the next round: fewer while the neighbours change."""
+        """Return the delay until the next round, which is shorter while neighbours are changing."""
         with self._lock:
             return self._member.pause_s(self._interval_s)
 
     def _run_procedure(self, procedure: Procedure[T], timeout_s: float = 0.0) -> T:
-        """Run a procedure. Its requests get the usual timeout even if this node is busy: the loop
-        must go on, and a slow peer shows life by its own requests."""
+        """Run a ring procedure with a fixed request timeout.
+
+        The timeout is not extended when this node is busy, because the maintenance loop must keep
+        running, and a slow peer proves that it is alive through its own requests.
+        """
         timeout_s = timeout_s or self._peers.timeout_s
         return perform(procedure, lambda ask: self._peers.ask(ask, timeout_s), self._lock)

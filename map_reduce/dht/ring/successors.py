@@ -1,15 +1,16 @@
-"""The successor list: the next members clockwise, nearest first.
+"""Rules for the successor list, which holds the next members clockwise, nearest first.
 
-A member is cut off only if its whole list dies before it was refreshed, so the list lets the ring
-survive mass failures. Zave's proof (arXiv 1610.01140) keeps lists at a fixed length by padding,
-which needs length + 1 members from the start. Ours are *truncated*: a list ends before it would
-reach its owner again, so a ring of three has lists of two, and one member can begin a ring::
+A member is cut off only if all its successors die before the list is refreshed, so the list lets
+the ring survive mass failures. Zave's proof (arXiv 1610.01140) pads lists to a fixed length, which
+requires length + 1 members from the start. We *truncate* lists instead: a list stops before it
+would wrap around to its owner. A ring of three thus has lists of two, and a single member can start
+a ring::
 
     ring of a b c d, length_max 16          ring of a … z, length_max 3
     a: b c d                                a: b c d
 
-A list is never longer than ``length_max``, is in strict clockwise order, and names its owner only
-if the owner is alone: then it is ``(owner,)``.
+A list has at most ``length_max`` entries, in strict clockwise order. It contains its owner only if
+the owner is alone, in which case the list is ``(owner,)``.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from map_reduce.messages.identifiers import Member, between
 def truncate_successors(
     owner: Member, head: Member, rest: Iterable[Member], length_max: int
 ) -> tuple[Member, ...]:
-    """``head``, then the part of ``rest`` that is in order and does not reach ``owner``.
+    """Build a successor list from ``head`` and the ordered prefix of ``rest``, up to ``owner``.
 
-    ``rest`` is usually the list of ``head``. Members after the first one that is out of order are
-    left out: the head sends a better list once it has one.
+    ``rest`` is usually the successor list of ``head``. It is truncated at the first entry that is
+    out of order, because ``head`` will send a better list once it has one.
     """
     chain = [head]
     last = head.identifier
@@ -40,7 +41,7 @@ def truncate_successors(
 
 
 def covers_whole_ring(owner: Member, head: Member, rest: Iterable[Member]) -> bool:
-    """Whether ``head`` and ``rest`` lead back to the owner in order, and so name the whole ring."""
+    """Return whether ``head`` and ``rest`` lead back to ``owner`` in order, covering the ring."""
     last = head.identifier
     for member in rest:
         if member.identifier == owner.identifier:

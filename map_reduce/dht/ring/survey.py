@@ -1,9 +1,9 @@
-"""List the members of a ring in ring order, by following successor lists.
+"""Lists the members of a ring in ring order, by following successor lists.
 
-The survey goes round by whole lists: it asks a member for its successors, then the last of them,
-until a list comes back to the start. In a ring no larger than the lists, that is two requests.
-The result can be out of date when it arrives: it can name a member that has just died and miss
-one that has just joined.
+A survey advances one whole list at a time. It asks a member for its successors, then asks the last
+of these, and so on until a list wraps around to the start. A ring that fits into one list takes two
+requests. The result can be stale: it can include a member that has just died, or miss one that has
+just joined.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from map_reduce.messages import FindSuccessor, Route, identifier_bytes
 from map_reduce.messages.identifiers import Address, Member, between, distance
 
 SURVEY_ASKS_MAX = 10_000
-"""Members asked in one survey."""
+"""Maximum number of members to query in one survey of the ring."""
 
 
 def survey(start: Sequence[Member | Address]) -> Procedure[tuple[Member, ...]]:
-    """The members of the ring that one of ``start`` is in, clockwise from it.
+    """Return the ring's members, clockwise from the first peer in ``start`` that responds.
 
     Raises:
-        Unreachable: none of ``start`` answers as a member; the text names each with its answer.
+        Unreachable: no peer in ``start`` responds as a member. The message lists each response.
     """
     failures: list[str] = []
     for peer in start:
@@ -48,7 +48,8 @@ def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
     while ahead and asks < SURVEY_ASKS_MAX:
         known.update((member.address, member) for member in ahead)
         if any(member.address == first.address for member in rest):
-            break  # the list came round
+            # The list has wrapped around to the first member.
+            break
         for peer in reversed(ahead):
             asks += 1
             try:
@@ -58,31 +59,34 @@ def _walk_ring(first_list: tuple[Member, ...]) -> Procedure[tuple[Member, ...]]:
             at = peer
             break
         else:
-            break  # no member ahead answers: the known ones are the result
+            # None of the members ahead responded, so return the members found so far.
+            break
         ahead = _select_ahead(first, at, rest)
     here = first.identifier
     return tuple(sorted(known.values(), key=lambda m: distance(here, m.identifier)))
 
 
 def _select_ahead(first: Member, at: Member, members: Sequence[Member]) -> list[Member]:
-    """The ``members`` that lie on the way from ``at`` to ``first``, nearest first."""
+    """Return the ``members`` that lie clockwise between ``at`` and ``first``, nearest first."""
     ahead = [m for m in members if between(at.identifier, m.identifier, first.identifier)]
     return sorted(ahead, key=lambda m: distance(at.identifier, m.identifier))
 
 
 def successors_request(peer: Member | Address) -> Ask:
-    """Every member owns its own identifier, so it answers the lookup of that identifier itself,
-    even while it is busy."""
+    """Build a request for a peer's successors, as a lookup of the peer's own identifier.
+
+    Every member owns its own identifier, so it serves this lookup itself, even while it is busy.
+    """
     address = peer.address if isinstance(peer, Member) else peer
     return Ask(peer, FindSuccessor(identifier_bytes(address.identifier)))
 
 
 def _ask_successors(peer: Member | Address) -> Procedure[tuple[Member, ...]]:
-    """The peer and its successors."""
+    """Query a peer, and return that peer followed by its successors."""
     reply = yield successors_request(peer)
     if isinstance(reply, Route) and reply.owns:
         return reply.members
     if isinstance(reply, Route):
-        # Its predecessor is not known yet, so it does not claim its own identifier.
+        # The peer does not know its predecessor yet, so it does not claim its own identifier.
         raise Unreachable(f"{peer} has not finished joining the ring")
     raise Unreachable(describe_refusal(reply))

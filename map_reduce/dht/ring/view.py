@@ -1,30 +1,33 @@
-"""The membership view: the members that one member knows, kept current by gossip.
+"""The membership view: the set of peers that a member knows, kept up to date by gossip.
 
-In rings of up to ``members_max`` (1024), every member knows nearly all others. So a lookup usually
-asks the owner at once, and only larger rings need fingers (Gupta, Liskov and Rodrigues, NSDI 2004:
-in such rings, full membership is nearly free). Everything in here is a **hint**: the owner itself
-confirms a lookup, and a member is adopted only once it has answered itself.
+In rings of up to ``members_max`` (1024) members, each member knows nearly all others. A lookup
+therefore usually goes straight to the owner, and only larger rings need fingers (Gupta, Liskov and
+Rodrigues, NSDI 2004, show that full membership is nearly free in such rings). Everything in the
+view is only a **hint**: the owner itself confirms a lookup, and a member is adopted only after it
+has responded itself.
 
-**Sightings.** A :class:`Sighting` has a member's incarnation, a *version*, and whether it is gone.
-Of two sightings, the higher incarnation counts; then the higher version; then "gone". So a member
-that believes another one dead says "gone" with the version that it knows. "Not gone" with the next
-version refutes that, everywhere and for good (SWIM, section 4.2, which calls the version
-incarnation). A member that learns that it is called gone says this. Members that hear from it
-directly have the same proof, and say it too. A sighting tells since when the member was silent, and
-members that heard from it later do not believe it.
+**Sightings.** A :class:`Sighting` states a member's incarnation, a *version*, and whether the
+member is gone. If two sightings conflict, the higher incarnation wins, then the higher version, and
+then "gone". A member that considers a peer dead announces "gone" with the version that it knows.
+Announcing "not gone" with the next version refutes this everywhere and permanently (SWIM, section
+4.2, where the version is called the incarnation). A member sends such a refutation when it learns
+that it has been declared gone. Members that hear from it directly have the same proof, and do
+likewise. A sighting also states how long the member has been silent, so members that have heard
+from it more recently can reject the claim.
 
-**How sightings spread.** Each round, every member has an exchange with another one, in an order
-that visits all and differs from member to member. The asker sends its *news*: recent changes, each
-at most about 3 log2 N times, and a digest for each sixteenth of the circle. The other member
-answers with its own news and all that it knows of the sixteenths whose digests differ. So a change
-spreads as an epidemic in a few rounds, and digests find what the epidemic misses. Beyond
-``members_max``, views differ by nature and there are no digests. Then the answer has the nearest
-members, which are near the asker, too. While nothing changes, exchanges are rare (``member.py``).
+**Gossip.** In each round, every member exchanges messages with one peer. It visits all peers, in an
+order that differs from member to member. The initiator sends a digest for each sixteenth of the
+circle, together with its *news*: recent changes, each sent at most about 3 log2 N times. The peer
+responds with its own news, and with all its sightings in the sectors whose digests differ. Changes
+thus spread epidemically within a few rounds, and the digests catch whatever the epidemic misses. In
+rings larger than ``members_max``, views necessarily differ, so no digests are sent. The response
+then lists the peer's nearest members, which are also near the initiator. While nothing changes,
+exchanges are rare (``member.py``).
 
-    a ──news, digests──▶ b        a ◀──news, what differs── b
+    a ──news, digests──▶ b        a ◀──news, differences── b
 
-**Tombstones.** The last ``TOMBSTONES_MAX`` gone members are remembered, so that uninformed members
-do not bring them back. If one comes back all the same, the next request finds it dead.
+**Tombstones.** The view remembers the last ``TOMBSTONES_MAX`` members that are gone, so that peers
+with stale views do not reintroduce them. If one reappears anyway, the next request finds it dead.
 """
 
 from __future__ import annotations
@@ -40,35 +43,38 @@ from map_reduce.messages import Sighting
 from map_reduce.messages.identifiers import RING_BITS, Address, Identifier, Member, distance
 
 MEMBERS_MAX = 1024
-"""Members in the view: the nearest clockwise are kept."""
+"""Maximum number of members in the view. In larger rings, the nearest clockwise ones are kept."""
 
 TOMBSTONES_MAX = 256
 
 SECTORS = 16
-"""Equal parts of the circle, each with its own digest."""
+"""Number of equal sectors into which the ring is divided. Each sector has its own digest."""
 
 SECTOR_BITS = RING_BITS - SECTORS.bit_length() + 1
-"""Bits of an identifier within one sector."""
+"""Number of low-order identifier bits that give the position within a sector."""
 
 NEWS_MAX = 32
-"""Sightings in the news of one message."""
+"""Maximum number of recent membership changes in one gossip message."""
 
 ANSWER_MAX = 256
-"""Sightings in one answer, besides the news."""
+"""Maximum number of sightings in one gossip response, in addition to the recent changes."""
 
 NEAREST_SENT = 16
-"""Sightings in an answer without digests: the nearest clockwise."""
+"""Number of nearest members to send in a gossip response if digests cannot be compared."""
 
 FRESH_TRANSMISSIONS = 4
-"""News that was sent less often is *fresh*: it is worth more exchanges per round."""
+"""An update that was sent fewer times than this is *fresh*, and triggers extra gossip rounds."""
 
 AROUND_MAX = 16
-"""Members on each side of a target that :meth:`MembershipView.around` names."""
+"""Maximum number of members that :meth:`MembershipView.around` returns per side of a target."""
 
 
 class _Tombstone(NamedTuple):
-    """A member that is gone, since when it was silent by this process's clock, and whether it said
-    that it leaves."""
+    """The record of a member that has died or left.
+
+    ``since_s`` is the local time at which the member fell silent. ``left`` is true if the member
+    announced its departure.
+    """
 
     member: Member
     version: int
@@ -77,37 +83,42 @@ class _Tombstone(NamedTuple):
 
 
 class MembershipView:
-    """The view of one member, without that member itself.
+    """The other members of the ring that one member knows about.
 
     Args:
-        members_max: most members in the view; in larger rings, the nearest clockwise.
+        members_max: maximum size of the view. In larger rings, the nearest clockwise members are
+            kept.
     """
 
     def __init__(self, me: Member, members_max: int = MEMBERS_MAX) -> None:
         self._me = me
         self._here = me.identifier
         self.members_max = members_max
-        self._living: list[Member] = []  # nearest clockwise first
-        self._distances: list[int] = []  # of each living member
-        self._sightings: list[Sighting] = []  # of each living member
-        self._by_address: dict[Address, Sighting] = {}  # the same sightings
-        self._tombstones: dict[Address, _Tombstone] = {}  # the latest last
+        # Three parallel lists that describe the live members, in clockwise order from this member.
+        self._living: list[Member] = []
+        self._distances: list[int] = []
+        self._sightings: list[Sighting] = []
+        # An index of ``_sightings`` by address.
+        self._by_address: dict[Address, Sighting] = {}
+        self._tombstones: dict[Address, _Tombstone] = {}  # oldest first
         self._forgotten: dict[Address, tuple[Member, int]] = {}
         self._digests = [0] * SECTORS
-        self._news = {me.address: 0}  # how often each was sent; the latest change last
+        # Maps each recently changed address to how often the change was sent, oldest change first.
+        self._news = {me.address: 0}
         self._living_tuple: tuple[Member, ...] | None = None
         self.version = 0
-        """The owner's version: how often it refuted that it is gone."""
+        """This member's gossip version, which increases whenever it refutes a report of its death.
+        """
 
     def living(self) -> tuple[Member, ...]:
-        """The members not known to be gone, nearest clockwise first."""
+        """Return the members that are not known to be gone, in clockwise order from this member."""
         if self._living_tuple is None:
             self._living_tuple = tuple(self._living)
         return self._living_tuple
 
     @property
     def is_full(self) -> bool:
-        """Whether the ring can be larger than the view."""
+        """Whether the view has reached its size limit, so that the ring might have more members."""
         return len(self._living) >= self.members_max
 
     @property
@@ -121,28 +132,28 @@ class MembershipView:
         )
 
     def around(self, target: Identifier) -> list[Member]:
-        """The nearest members on each side of the target, in ring order, not beyond the owner."""
+        """Return the members on both sides of the target in ring order, not passing this member."""
         at = bisect_left(self._distances, distance(self._here, target))
         return self._living[max(0, at - AROUND_MAX) : at + AROUND_MAX]
 
     def clockwise_from(self, start: Identifier) -> Iterator[Member]:
-        """All members in ring order, beginning with the first one at or behind the start."""
+        """Iterate over the members in ring order, from the first one at or after ``start``."""
         at = bisect_left(self._distances, distance(self._here, start))
         return chain(islice(self._living, at, None), islice(self._living, at))
 
     def is_gone(self, member: Member) -> bool:
-        """Whether this incarnation is said to be gone."""
+        """Return whether this incarnation has been reported as dead or departed."""
         if not self._tombstones:
             return False
         tombstone = self._tombstones.get(member.address)
         return tombstone is not None and tombstone.member == member
 
     def has_left(self, member: Member) -> bool:
-        """Whether this incarnation is said to have left in order."""
+        """Return whether this incarnation has been reported to have left gracefully."""
         return self.is_gone(member) and self._tombstones[member.address].left
 
     def learn(self, members: Iterable[Member]) -> None:
-        """Add members that another member named. This is no proof of life: tombstones stay."""
+        """Add members that a peer has listed. Being listed does not override a tombstone."""
         for member in members:
             known = self._by_address.get(member.address)
             if known is not None and known.member.incarnation >= member.incarnation:
@@ -152,8 +163,10 @@ class MembershipView:
                 self._add_living(member, self._version_before(member))
 
     def forget(self, member: Member) -> None:
-        """Remove the member without saying that it is gone. Its incarnation and version are
-        remembered, so that refuted sightings are not believed again."""
+        """Remove a member from the view without declaring it gone.
+
+        Its incarnation and version are retained, so that refuted sightings are not accepted again.
+        """
         known = self._by_address.get(member.address)
         if known is not None and known.member == member:
             self._forgotten.pop(member.address, None)
@@ -164,7 +177,7 @@ class MembershipView:
             self._news.pop(member.address, None)
 
     def gone(self, member: Member, since_s: float, *, left: bool = False) -> None:
-        """The member died or ``left``; ``since_s`` is when it was first found silent."""
+        """Record that a member died or ``left``. ``since_s`` is the time when it fell silent."""
         known = self.sighting(member.address, 0.0)
         version = self._version_before(member)
         if known is not None and known.member == member:
@@ -173,19 +186,19 @@ class MembershipView:
             self._add_news(member.address)
 
     def _version_before(self, member: Member) -> int:
-        """The version of this incarnation when it was forgotten, or 0."""
+        """Return the version that the member had when it was removed by :meth:`forget`, or 0."""
         forgotten, version = self._forgotten.get(member.address, (None, 0))
         return version if forgotten == member else 0
 
     def _was_later(self, address: Address, rank: tuple[int, int, bool]) -> bool:
-        """Whether a later incarnation or version was known when the address was forgotten."""
+        """Return whether :meth:`forget` retained a newer incarnation or version than ``rank``."""
         if (forgotten := self._forgotten.get(address)) is None:
             return False
         member, version = forgotten
         return rank < (member.incarnation, version, False)
 
     def note_alive(self, member: Member, now_s: float) -> None:
-        """The member sent a message: refute what is said about an earlier silence."""
+        """Record a message from the member, which refutes any earlier report that it is gone."""
         tombstone = self._tombstones.get(member.address)
         if tombstone is not None and tombstone.member == member and tombstone.since_s < now_s:
             self._add_living(member, tombstone.version + 1)
@@ -199,25 +212,28 @@ class MembershipView:
         *,
         news: bool,
     ) -> list[Member]:
-        """Take over sightings; return the members that are thereby refuted to be gone.
+        """Merge received sightings, and return the members whose reported deaths were refuted.
 
         Args:
-            heard_s: when this member last heard from another one itself.
-            news: whether to pass the sightings on to others.
+            heard_s: returns the time at which this member last heard directly from a given member.
+            news: whether to forward the sightings to other members.
         """
         refuted: list[Member] = []
         for received in sightings:
             address = received.member.address
             known = self._by_address.get(address)
             if known is received:
-                continue  # the usual case
+                # This is the common case, because sightings of live members are interned.
+                continue
             known = known or self.sighting(address, now_s)
             if known is not None and _rank(known) >= _rank(received):
                 if known.gone and not received.gone:
-                    self._add_news(address)  # another member has not heard of it yet
+                    # The sender has not learned that this member is gone, so spread that again.
+                    self._add_news(address)
                 continue
             if address == self._me.address:
-                if received.member == self._me:  # this member is called gone
+                # If this member has been declared gone, refute the report with a higher version.
+                if received.member == self._me:
                     self.version = received.version + 1
                     refuted.append(self._me)
                     self._add_news(address)
@@ -238,11 +254,12 @@ class MembershipView:
         return refuted
 
     def clear_news(self) -> None:
-        """Forget all news: other members know everything already."""
+        """Discard all pending updates, for use when the other members already know them."""
         self._news.clear()
 
     def news(self, now_s: float) -> tuple[Sighting, ...]:
-        """The latest changes, to be sent to one more member."""
+        """Return the most recent membership changes for a gossip message, and count them as
+        sent."""
         transmissions_max = 3 * (len(self._living) + 1).bit_length()
         latest: list[Sighting] = []
         for address in list(islice(reversed(self._news), NEWS_MAX)):
@@ -255,7 +272,8 @@ class MembershipView:
         return tuple(latest)
 
     def digests(self) -> tuple[int, ...]:
-        """Digests of each sector's living members and the owner; empty if the view is full."""
+        """Return a digest per sector of the live members and this one, or () if the view is
+        full."""
         if self.is_full:
             return ()
         digests = list(self._digests)
@@ -265,8 +283,12 @@ class MembershipView:
     def differing(
         self, digests: Sequence[int], asker: Member | None, now_s: float
     ) -> tuple[Sighting, ...]:
-        """All sightings of the sectors whose digests differ from this view's, or, without digests,
-        of the nearest members; also that the asker is gone, if that is said."""
+        """Return the sightings that the sender of a gossip message might be missing.
+
+        These are all sightings in the sectors whose digests differ or, if either side has no
+        digests, the sightings of the nearest members. If the sender has been declared gone, that
+        sighting is included too.
+        """
         wanted: list[Sighting] = []
         if asker is not None and self.is_gone(asker):
             wanted.append(_make_gone_sighting(self._tombstones[asker.address], now_s))
@@ -286,11 +308,15 @@ class MembershipView:
         return self._by_address.get(address)
 
     def _sightings_in(self, wanted: Sequence[bool], now_s: float) -> list[Sighting]:
-        """The owner, the living and the gone in those sectors; stops at ``ANSWER_MAX``."""
+        """Return the sightings in the wanted sectors, including this member's own.
+
+        Tombstones are added only if there are fewer than ``ANSWER_MAX`` live sightings.
+        """
         mine = _sector(self._me)
         sightings = [Sighting(self._me, self.version, False, 0.0)] if wanted[mine] else []
         begin = 0
-        for number in range(mine + 1, mine + SECTORS + 1):  # the rest of ``mine`` comes last
+        # The list starts within our own sector, so the rest of that sector comes after the loop.
+        for number in range(mine + 1, mine + SECTORS + 1):
             end = bisect_left(self._distances, (number << SECTOR_BITS) - self._here)
             if wanted[(number - 1) % SECTORS]:
                 sightings += self._sightings[begin:end]
@@ -307,11 +333,11 @@ class MembershipView:
         self._news[address] = 0
 
     def _index_of(self, member: Member) -> int:
-        """The index among the living of a member at this address."""
+        """Return the index in ``_living`` that corresponds to the member's address."""
         return bisect_left(self._distances, distance(self._here, member.identifier))
 
     def _add_living(self, member: Member, version: int) -> bool:
-        """Add the member unless a later incarnation or version is known; return whether it did."""
+        """Add a live member unless a newer sighting is known, and return whether it was added."""
         known = self.sighting(member.address, 0.0)
         rank = (member.incarnation, version, False)
         if (known is not None and _rank(known) >= rank) or self._was_later(member.address, rank):
@@ -334,7 +360,7 @@ class MembershipView:
         return True
 
     def _add_tombstone(self, tombstone: _Tombstone) -> bool:
-        """Add it unless a later incarnation or version is known; return whether it did."""
+        """Add a tombstone unless a newer sighting is known, and return whether it was added."""
         address = tombstone.member.address
         known = self.sighting(address, 0.0)
         rank = (tombstone.member.incarnation, tombstone.version, True)
@@ -355,14 +381,15 @@ class MembershipView:
         self._toggle_digest(member, sighting.version)
 
     def _toggle_digest(self, member: Member, version: int) -> None:
-        """Add the member to the digest, or remove it: XOR does both."""
+        """Add the member to its sector's digest, or remove it. XOR makes these the same
+        operation."""
         self._digests[_sector(member)] ^= _digest(member, version)
         self._living_tuple = None
 
 
 @lru_cache(maxsize=1 << 17)
 def _make_living_sighting(member: Member, version: int) -> Sighting:
-    """A shared sighting: many views hold the same object, which makes comparing it quick."""
+    """Return an interned sighting of a live member, so that views can compare it by identity."""
     return Sighting(member, version, False, 0.0)
 
 
@@ -372,7 +399,7 @@ def _make_gone_sighting(tombstone: _Tombstone, now_s: float) -> Sighting:
 
 
 def _rank(sighting: Sighting) -> tuple[int, int, bool]:
-    """Order of two sightings of one address: the higher one counts."""
+    """Return the precedence of a sighting. Among sightings of one address, the highest wins."""
     return sighting.member.incarnation, sighting.version, sighting.gone
 
 
@@ -381,7 +408,7 @@ def _sector(member: Member) -> int:
 
 
 def _digest(member: Member, version: int) -> int:
-    """64 bits that differ between members, incarnations and versions."""
+    """Return a 64-bit hash of a member's identifier, incarnation and version."""
     mixed = member.identifier + member.incarnation * 0x9E3779B97F4A7C15
     mixed = (mixed + version * 0xC2B2AE3D27D4EB4F) & 0xFFFFFFFFFFFFFFFF
     return mixed ^ mixed >> 29
