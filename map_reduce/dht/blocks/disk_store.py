@@ -339,8 +339,8 @@ def digest_of_file(path: Path) -> bytes:
     """Return the digest of a file's contents, reading the file in chunks."""
     digest = new_digest()
     with open(path, "rb", buffering=0, opener=DELETABLE) as file:
-        while piece := file.read(PIECE_BYTES):
-            digest.update(piece)
+        while chunk := file.read(PIECE_BYTES):
+            digest.update(chunk)
     return digest.digest()
 
 

@@ -178,14 +178,14 @@ def plan_strays(
     discards: list[BlockRef] = []
     sends: list[PlannedSend] = []
     problems: list[str] = []
-    for refs, line in (yield from _holdings(me, inventory, problems)):
-        group = replica_group(line, replicas)
+    for refs, route in (yield from _holdings(me, inventory, problems)):
+        group = replica_group(route, replicas)
         if me in group:
             continue
         marked = refs if len(group) == replicas else ()
         surplus.update(ref.name for ref in marked)
         copies: Counter[BlockRef] = Counter()
-        owner_lacks: frozenset[BlockRef] = frozenset()
+        missing_on_owner: frozenset[BlockRef] = frozenset()
         for peer in group:
             try:
                 missing = yield from query_missing(peer, refs)
@@ -195,9 +195,9 @@ def plan_strays(
             ended.update(dict.fromkeys(missing.ended))
             copies.update(set(refs) - missing.without_valid_copy)
             if peer == group[0]:
-                owner_lacks = missing.refs
+                missing_on_owner = missing.refs
         confirmed = {ref for ref in marked if copies[ref] >= copies_wanted(ref.name, replicas)}
-        offered = owner_lacks - confirmed
+        offered = missing_on_owner - confirmed
         sends += [PlannedSend(ref, group[0]) for ref in refs if ref in offered]
         discards += [ref for ref in refs if ref in confirmed]
         surplus.difference_update(ref.name for ref in refs if ref not in confirmed)
@@ -213,15 +213,15 @@ def plan_leave(me: Member, inventory: Inventory, *, replicas: int) -> Procedure[
     waiting_helps = False
     ranked: list[tuple[int, PlannedSend]] = []
     problems: list[str] = []
-    for refs, line in (yield from _holdings(me, inventory, problems)):
+    for refs, route in (yield from _holdings(me, inventory, problems)):
         holders = dict.fromkeys(refs, 0)
         lacking: dict[BlockRef, list[Member]] = {ref: [] for ref in refs}
         answered = 0
-        others = [member for member in line if member != me]
+        others = [member for member in route if member != me]
         if not others:
             waiting_helps = True
             problems.append(f"no other node is known that could store {len(refs)} blocks")
-        for peer in replica_group(others, len(line)):
+        for peer in replica_group(others, len(route)):
             if answered == replicas:
                 break
             try:
@@ -250,16 +250,16 @@ def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedur
     holdings = []
     waiting = deque(inventory.clockwise(me.identifier))
     while waiting:
-        place = waiting[0][0]
+        position = waiting[0][0]
         try:
-            owner = (yield from lookup(place, [me]))[0]
+            owner = (yield from lookup(position, [me]))[0]
         except ClusterError as error:
             problems.append(str(error))
             # If this lookup failed, the lookups for the remaining arcs would fail too.
             break
         line: tuple[Member, ...] = ()
         try:
-            route = yield Ask(owner, FindSuccessor(identifier_bytes(place)))
+            route = yield Ask(owner, FindSuccessor(identifier_bytes(position)))
         except ClusterError as error:
             problems.append(str(error))
         else:
@@ -268,7 +268,7 @@ def _holdings(me: Member, inventory: Inventory, problems: list[str]) -> Procedur
             else:
                 problems.append(f"{owner} has not finished joining the ring")
         refs = [waiting.popleft()[1]]
-        while waiting and in_arc(place, waiting[0][0], owner.identifier):
+        while waiting and in_arc(position, waiting[0][0], owner.identifier):
             refs.append(waiting.popleft()[1])
         if line:
             holdings.append(_Holding(tuple(refs), line))

@@ -135,11 +135,11 @@ def count_block_copies(members: Sequence[Member], *, replicas: int) -> Procedure
     listed = 0
     arc_healths = []
     for number, arc in enumerate(arcs):
-        line = (*members[number:], *members[:number])
-        group = replica_group(line, replicas)
+        route = (*members[number:], *members[:number])
+        group = replica_group(route, replicas)
         summaries = {
             member: summaries_by_member[member][number]
-            for member in line
+            for member in route
             if member in summaries_by_member
         }
         blocks = max((summary.blocks for summary in summaries.values()), default=0)

@@ -56,11 +56,11 @@ class Arc(NamedTuple):
     def parts(self, count: int) -> tuple[Arc, ...]:
         """Split the arc into ``count`` parts of similar size, or fewer if the arc is too small."""
         count = min(count, self.size)
-        cuts = [
+        boundaries = [
             Identifier((self.after + self.size * number // count) % RING_SIZE)
             for number in range(count + 1)
         ]
-        return tuple(itertools.starmap(Arc, itertools.pairwise(cuts)))
+        return tuple(itertools.starmap(Arc, itertools.pairwise(boundaries)))
 
 
 class Inventory:
@@ -75,7 +75,7 @@ class Inventory:
         for ref in refs:
             if names.is_replicated(ref.name):
                 self._refs[identifier_of(ref.name)] = ref
-        self._digests = {place: _digest(ref) for place, ref in self._refs.items()}
+        self._digests = {position: _digest(ref) for position, ref in self._refs.items()}
         self._places = sorted(self._refs)
 
     def __len__(self) -> int:
@@ -85,16 +85,16 @@ class Inventory:
         """Record the block that is stored under a name, or remove the entry if ``ref`` is None."""
         if not names.is_replicated(name):
             return
-        place = identifier_of(name)
+        position = identifier_of(name)
         if ref is None:
-            if place in self._refs:
-                del self._refs[place], self._digests[place]
-                del self._places[bisect_left(self._places, place)]
+            if position in self._refs:
+                del self._refs[position], self._digests[position]
+                del self._places[bisect_left(self._places, position)]
             return
-        if place not in self._refs:
-            insort(self._places, place)
-        self._refs[place] = ref
-        self._digests[place] = _digest(ref)
+        if position not in self._refs:
+            insort(self._places, position)
+        self._refs[position] = ref
+        self._digests[position] = _digest(ref)
 
     def named(self, name: str) -> BlockRef | None:
         return self._refs.get(identifier_of(name))
@@ -114,7 +114,7 @@ class Inventory:
 
     def clockwise(self, start: Identifier) -> list[tuple[Identifier, BlockRef]]:
         """Return all blocks with their ring positions, in clockwise order after ``start``."""
-        return [(place, self._refs[place]) for place in self._in(Arc(start, start))]
+        return [(position, self._refs[position]) for position in self._in(Arc(start, start))]
 
     def _in(self, arc: Arc) -> Iterator[Identifier]:
         """Iterate over the positions of the blocks in the arc, in clockwise order."""
@@ -123,7 +123,7 @@ class Inventory:
 
     def _spans(self, arc: Arc) -> tuple[tuple[int, int], ...]:
         """Return the index ranges that the arc covers: one, or two if the arc wraps around."""
-        start, end = (bisect_right(self._places, place) for place in arc)
+        start, end = (bisect_right(self._places, position) for position in arc)
         if arc.after < arc.upto:
             return ((start, end),)
         return ((start, len(self._places)), (0, end))

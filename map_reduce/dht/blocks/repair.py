@@ -327,9 +327,9 @@ class RateLimit:
     def take(self, size_bytes: int) -> float:
         """Reserve ``size_bytes`` bytes, and return the seconds to wait before transferring them."""
         now_s = self._clock.now_s()
-        begin_s = max(now_s, self._free_at_s)
-        self._free_at_s = begin_s + size_bytes / self._bytes_per_s_max
-        return begin_s - now_s
+        start_s = max(now_s, self._free_at_s)
+        self._free_at_s = start_s + size_bytes / self._bytes_per_s_max
+        return start_s - now_s
 
 
 class LiveInventory:

@@ -169,9 +169,9 @@ class RepairPlanner:
         """Verify some blocks against their digests, and run a repair pass if one is due."""
         replaced, not_replaced = yield from self._check_blocks()
         repair_pass = None
-        place = self._place()
-        if self._schedule.due(place, self._now_s()):
-            repair_pass = yield from self._run_pass(*place)
+        position = self._place()
+        if self._schedule.due(position, self._now_s()):
+            repair_pass = yield from self._run_pass(*position)
             failed = bool(repair_pass.problems)
             self._schedule.ended(busy=repair_pass.busy, failed=failed, now_s=self._now_s())
             self.problems = repair_pass.problems
@@ -312,8 +312,8 @@ class RepairPlanner:
     def _replace(self, ref: BlockRef) -> BlockProcedure[str | None]:
         """Fetch an intact copy of a corrupt block. Return an error message, or None on success."""
         try:
-            line = yield from lookup(identifier_of(ref.name), [self.me])
-            others = [member for member in line if member != self.me]
+            route = yield from lookup(identifier_of(ref.name), [self.me])
+            others = [member for member in route if member != self.me]
             yield from fetch(ref, others, set(), piece_bytes=self._piece_bytes)
         except ClusterError as error:
             return str(error)

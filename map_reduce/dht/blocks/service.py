@@ -162,16 +162,16 @@ class RingBlocks:
         if self._peers.me is None:
             self._upload({ref: buffer}, {}, on_first_copy, begins)
             return
-        give_up_s = time.monotonic() + self._store_s_max
+        deadline_s = time.monotonic() + self._store_s_max
         while True:
             try:
-                line = self._line(ref)
-                silent = [peer for peer in line if self._peers.is_silent(peer.address)]
-                storing = store(ref, line, replicas=self._replicas, me=me, silent=silent)
+                route = self._line(ref)
+                silent = [peer for peer in route if self._peers.is_silent(peer.address)]
+                storing = store(ref, route, replicas=self._replicas, me=me, silent=silent)
                 self._run_procedure(storing, buffer, on_first_copy)
                 return
             except Unreachable as error:
-                self._pause_or_raise(error, give_up_s)
+                self._pause_or_raise(error, deadline_s)
 
     def _upload(
         self,
@@ -181,25 +181,25 @@ class RingBlocks:
         begins: Member | None = None,
     ) -> None:
         unstored = [*buffers]
-        give_up_s = None
+        deadline_s = None
         while unstored:
             try:
                 blocks = [
                     OutgoingBlock(ref, buffers[ref].load, self.group(ref), holders.get(ref, ()))
                     for ref in unstored
                 ]
-                upload = Upload(self._peers, blocks, is_retry=give_up_s is not None)
+                upload = Upload(self._peers, blocks, is_retry=deadline_s is not None)
                 if begins is not None and (first := upload.begin(begins)):
                     on_first_copy(unstored[0], first)
                 errors = upload.finish()
                 if unstored := [*errors]:
                     raise errors[unstored[0]]
             except Unreachable as error:
-                give_up_s = give_up_s or time.monotonic() + self._store_s_max
-                self._pause_or_raise(error, give_up_s)
+                deadline_s = deadline_s or time.monotonic() + self._store_s_max
+                self._pause_or_raise(error, deadline_s)
 
-    def _pause_or_raise(self, error: Unreachable, give_up_s: float) -> None:
-        if time.monotonic() >= give_up_s or self._closing.wait(STORE_RETRY_S):
+    def _pause_or_raise(self, error: Unreachable, deadline_s: float) -> None:
+        if time.monotonic() >= deadline_s or self._closing.wait(STORE_RETRY_S):
             raise error
         log.info("storing a block failed and will be tried again: %s", error)
 
@@ -209,10 +209,10 @@ class RingBlocks:
         Use :meth:`get` for the others. It tries more nodes, and reports what went wrong.
         """
         try:
-            lines = [*map(self._line, refs)]
+            routes = [*map(self._line, refs)]
         except Unreachable:
             return {}
-        sources = (min(line, key=lambda at: self._peers.is_silent(at.address)) for line in lines)
+        sources = (min(route, key=lambda at: self._peers.is_silent(at.address)) for route in routes)
         fetched = download(self._peers, dict(zip(refs, sources, strict=True)))
         return {ref: _content_of(ref, data) for ref, data in fetched.items()}
 
@@ -252,8 +252,8 @@ class RingBlocks:
             read_local_copy(ref, self._peers.member), buffer
         ):
             return
-        line = sorted(self._line(ref), key=lambda member: self._peers.is_silent(member.address))
-        self._run_procedure(read(ref, line), buffer)
+        route = sorted(self._line(ref), key=lambda member: self._peers.is_silent(member.address))
+        self._run_procedure(read(ref, route), buffer)
 
     def _line(self, ref: BlockRef) -> tuple[Member, ...]:
         return self._locate(identifier_of(ref.name))

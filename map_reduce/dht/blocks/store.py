@@ -170,10 +170,10 @@ class MemoryBlockStore(BlockStoreBase):
                 entry = (ref, bytearray(ref.size_bytes), ReceivedRanges(ref.size_bytes))
                 self._partial[ref.name] = entry
                 self._names.add(ref.name)
-            _, buffer, pieces = entry
-            pieces.add(offset, len(data))
+            _, buffer, received = entry
+            received.add(offset, len(data))
             buffer[offset : offset + len(data)] = data
-            if not pieces.complete:
+            if not received.complete:
                 return False
             self._forget_partial(ref.name)
             whole = bytes(buffer)

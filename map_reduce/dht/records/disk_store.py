@@ -250,5 +250,6 @@ class DiskRecordStore:
             file.close()
             raise
         self._sizes = {name: len(entry) for name, entry in entries.items()}
-        self._size_bytes, self._live_bytes = size_bytes, sum(self._sizes.values())
+        self._size_bytes = size_bytes
+        self._live_bytes = sum(self._sizes.values())
         return file

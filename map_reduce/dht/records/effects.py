@@ -112,8 +112,8 @@ def execute_record_effect(records: Records, effect: RecordEffect) -> Any:
             return records.forget(record)
         case FindSilentMembers(record):
             return records.silent(record)
-        case FindOwners(place):
-            return records.locate(place)
+        case FindOwners(position):
+            return records.locate(position)
         case FindReplicas(nodes):
             return records.find_replicas(nodes)
         case ProbeReplicas(replicas):

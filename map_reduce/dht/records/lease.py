@@ -94,8 +94,8 @@ def fenced(
     def change(lease: Lease) -> Lease | None:
         if lease.epoch != epoch:
             return None
-        for_s = lease.lease_s if lease_s is None else lease_s
-        return Lease(epoch, lease.master, for_s, payload(lease.payload))
+        duration_s = lease.lease_s if lease_s is None else lease_s
+        return Lease(epoch, lease.master, duration_s, payload(lease.payload))
 
     return _changing(change)
 

@@ -77,12 +77,12 @@ class ParallelRequester:
         inline: list[LaneCall] = []
         remote: dict[P, tuple[Address, LaneCall]] = {}
         for peer, message in messages.items():
-            place = self._place_of(peer)
-            call: LaneCall = partial(self._ask, collector, peer, place, message, timeout_s)
-            if place == self._here or len(messages) == 1:
+            address = self._place_of(peer)
+            call: LaneCall = partial(self._ask, collector, peer, address, message, timeout_s)
+            if address == self._here or len(messages) == 1:
                 inline.append(call)
             else:
-                remote[peer] = place, call
+                remote[peer] = address, call
         posted: dict[P, Posted] = {}
         try:
             if not self._post(posted, messages, remote, timeout_s):
@@ -116,8 +116,8 @@ class ParallelRequester:
     ) -> bool:
         """Send each request over an idle connection. Return False once a peer has none."""
         self._read_late_replies()
-        for peer, (place, _) in remote.items():
-            request = self._peers.post(place, messages[peer], timeout_s)
+        for peer, (address, _) in remote.items():
+            request = self._peers.post(address, messages[peer], timeout_s)
             if request is None:
                 return False
             posted[peer] = request
@@ -189,11 +189,11 @@ class ParallelRequester:
     ) -> None:
         """Use the thread pool to read replies to posted requests, and to send all other
         requests."""
-        for peer, (place, call) in remote.items():
+        for peer, (address, call) in remote.items():
             request = posted.pop(peer, None)
             if request is not None:
                 call = partial(self._take_or_ask, collector, peer, request, call)
-            self._lanes.run(place, call)
+            self._lanes.run(address, call)
 
     def _take_or_ask(
         self, collector: _Replies[P], peer: P, request: Posted, call: LaneCall
@@ -204,14 +204,14 @@ class ParallelRequester:
         self,
         collector: _Replies[P],
         peer: P,
-        place: Address,
+        address: Address,
         message: Message,
         timeout_s: float,
     ) -> bool:
         if not collector.open:
             return False
         try:
-            reply = self._peers.send(place, message, timeout_s)
+            reply = self._peers.send(address, message, timeout_s)
         except ClusterError:
             # The peer is unreachable, belongs to another cluster, or sent an invalid reply.
             collector.take(peer, None)

@@ -184,10 +184,10 @@ class RecordRepair:
         responders = yield ProbeReplicas(unsure[:PROBES_MAX])
         displaced = False
         for replica in unsure[:PROBES_MAX]:
-            place = self._place_of(replica)
+            address = self._place_of(replica)
             responder = responders.get(replica)
             if responder is not None and responder.identity == replica.identity:
-                self._tracker.saw(replica, away=place != replica.address)
+                self._tracker.saw(replica, away=address != replica.address)
             elif responder is not None and responder.address == replica.address:
                 # A new replica has started at this address, so the old replica has either lost its
                 # state or moved.
@@ -197,11 +197,12 @@ class RecordRepair:
                 # Another node has taken over the replica's address.
                 self._tracker.missed(replica.address)
                 displaced = True
-            elif place not in ring or replica in responders:  # away, or its node keeps no records
+            elif address not in ring or replica in responders:
+                # The replica's node has left the ring, or reports that it stores no records.
                 self._tracker.missed(replica.address)
-                displaced = displaced or place not in ring
-            if responder is not None and place in ring:
-                self._last_probes[replica] = ring[place], now_s
+                displaced = displaced or address not in ring
+            if responder is not None and address in ring:
+                self._last_probes[replica] = ring[address], now_s
         self._last_probes = {
             entry: probe for entry, probe in self._last_probes.items() if entry in co_members
         }
@@ -235,12 +236,12 @@ class RecordRepair:
     def _candidates(self, held: Held, ring: dict[Address, Member]) -> RecordSteps[Config]:
         """Return live replicas that could become members, clockwise from the record's position."""
         assert held.state is not None
-        line = yield FindOwners(identifier_of(names.job_of(held.name)))
+        route = yield FindOwners(identifier_of(names.job_of(held.name)))
         count = self._members_max + len(distinct_members(held.state.configs))
         own_address = self._place_of(self._own.me)
         members = tuple(
             member
-            for member in replica_group(line, count)
+            for member in replica_group(route, count)
             if ring.get(member.address) == member and member.address != own_address
         )
         replicas = yield FindReplicas(members)

@@ -320,8 +320,8 @@ class Records:
         def back_off(wait: BackOff) -> Replies:
             if wait.attempt == LOOK_UP_AT and left_s() > 0:
                 self._look_up(record)
-            most_s = min(BACK_OFF_S * 2.0**wait.attempt, BACK_OFF_S_MAX)
-            self._closing.wait(max(0.0, min(self._rng.uniform(0, most_s), left_s())))
+            delay_s_max = min(BACK_OFF_S * 2.0**wait.attempt, BACK_OFF_S_MAX)
+            self._closing.wait(max(0.0, min(self._rng.uniform(0, delay_s_max), left_s())))
             return {}
 
         return perform(procedure, execute, self._lock)

@@ -44,12 +44,12 @@ class TombstoneChecks:
             return False
         now_s = self._now_s()
         deleted = held.state.deleted
-        noted = self._due_s.get(held.name)
-        if noted is None or noted[0] != deleted:
+        scheduled = self._due_s.get(held.name)
+        if scheduled is None or scheduled[0] != deleted:
             wait_s = TOMBSTONE_KEPT_S if deleted else DELETION_CHECK_S * self._draw()
             self._due_s[held.name] = deleted, now_s + wait_s
             return False
-        if now_s < noted[1]:
+        if now_s < scheduled[1]:
             return False
         self._due_s[held.name] = deleted, now_s + DELETION_CHECK_S * (0.5 + self._draw())
         return True

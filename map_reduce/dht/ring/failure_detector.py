@@ -246,8 +246,8 @@ class FailureDetector:
     def isolated(self) -> bool:
         """Return whether all peers have been silent for so long that this member is cut off."""
         since_s = self._alone_since_s
-        patience_s = ISOLATED_FACTOR * self._dead_after_s * (1 + self._ill_health)
-        return since_s is not None and self._now_s() - since_s >= patience_s
+        timeout_s = ISOLATED_FACTOR * self._dead_after_s * (1 + self._ill_health)
+        return since_s is not None and self._now_s() - since_s >= timeout_s
 
     def ended(self, member: Member) -> bool:
         """Return whether the member has definitely left, or been replaced by a later
@@ -298,8 +298,8 @@ class FailureDetector:
             return self._dead_after_s * health
         silence_s = max(self._silence_s, SILENCE_S_PER_LOG10 * math.log10(others + 2))
         if confirmed < wanted:
-            share = math.log(confirmed + 1) / math.log(wanted + 1)
-            silence_s *= UNCONFIRMED_FACTOR - (UNCONFIRMED_FACTOR - 1) * share
+            fraction = math.log(confirmed + 1) / math.log(wanted + 1)
+            silence_s *= UNCONFIRMED_FACTOR - (UNCONFIRMED_FACTOR - 1) * fraction
         return silence_s * health
 
     def _count_witnesses(self, view: Collection[Member], suspect: Member, upto: int) -> int:

@@ -119,8 +119,8 @@ def principals(
     the current member at that position. If such an entry is last in its list, the members before it
     still count as skipped.
     """
-    places = {member.identifier: member for member in ring}
-    ordered = sorted(places)
+    by_position = {member.identifier: member for member in ring}
+    ordered = sorted(by_position)
     # Each pair skips a range of ``ordered``. ``changes`` is a difference array, whose prefix sums
     # are the number of pairs that skip each member.
     changes = [0] * (len(ordered) + 1)
@@ -128,7 +128,7 @@ def principals(
     for owner, chain in (*lists, *in_flight):
         # An entry for an earlier incarnation does not represent the current member, so omit it
         # unless it is the last entry.
-        named = [m for m in chain[:-1] if places.get(m.identifier, m) == m]
+        named = [m for m in chain[:-1] if by_position.get(m.identifier, m) == m]
         named += chain[-1:]
         for a, b in pairwise([owner, *named]):
             first = bisect_right(ordered, a.identifier)
@@ -140,7 +140,9 @@ def principals(
                 changes[0] += 1
     skipping = accumulate(changes)
     return frozenset(
-        places[identifier] for identifier, runs in zip(ordered, skipping, strict=False) if not runs
+        by_position[identifier]
+        for identifier, runs in zip(ordered, skipping, strict=False)
+        if not runs
     )
 
 

@@ -473,18 +473,18 @@ class RingState:
         seen: list[Member] = []
         if self._view_is_complete:
             seen = self.detector.living(self.acquaintances.members.around(target))
-        places = sorted(((m.identifier - here) % RING_SIZE, m) for m in {*listed, *seen})
-        known = [member for _, member in places]
-        at = bisect_left(places, (distance(here, target),))
+        by_distance = sorted(((m.identifier - here) % RING_SIZE, m) for m in {*listed, *seen})
+        known = [member for _, member in by_distance]
+        at = bisect_left(by_distance, (distance(here, target),))
         # The predecessor might be the owner, and have joined so recently that few members know it.
         before = self.predecessor
         if at < len(known):
             members = [*known[at : at + NAMED_MAX], *known[max(0, at - NAMED_MAX) : at][::-1]]
         else:
             suspects = self.detector.suspects
-            ways = {m for m in (*known, *self.fingers.members()) if not suspects(m)}
-            ways = ways or set(listed)
-            nearest = sorted(((target - m.identifier) % RING_SIZE, m) for m in ways)
+            next_hops = {m for m in (*known, *self.fingers.members()) if not suspects(m)}
+            next_hops = next_hops or set(listed)
+            nearest = sorted(((target - m.identifier) % RING_SIZE, m) for m in next_hops)
             members = [member for _, member in nearest[:CLOSEST_MAX]]
             if before is not None and before != self.me and not self.believed_dead(before):
                 members.append(before)
@@ -709,11 +709,11 @@ class RingMember(PeerMaintenance):
             Refused: the ring is busy or changing at that position. A retry can succeed.
         """
         self.acquaintances.remember_seeds(seeds)
-        place = yield from find_join_position(self.me, seeds)
-        head, *rest = place.successors
-        self.heard_from(place.predecessor)
-        self._enter(place.predecessor, self._list_from(head, rest))
-        self._learn([place.predecessor, *place.successors])
+        position = yield from find_join_position(self.me, seeds)
+        head, *rest = position.successors
+        self.heard_from(position.predecessor)
+        self._enter(position.predecessor, self._list_from(head, rest))
+        self._learn([position.predecessor, *position.successors])
 
     def leave(self) -> Procedure[None]:
         """Leave the ring gracefully, so that the predecessor drops this member immediately.
@@ -763,9 +763,9 @@ class RingMember(PeerMaintenance):
             self.cut_off = True
         elif self.cut_off and not self.believed_dead(self.successor):
             self.cut_off = False
-        place = (self.predecessor, self.successors)
-        self.settled = place == self._stabilized_place
-        self._stabilized_place = place
+        position = (self.predecessor, self.successors)
+        self.settled = position == self._stabilized_place
+        self._stabilized_place = position
 
     def _stabilize(self) -> Procedure[None]:
         if not self.alone and self.believed_dead(self.successor):

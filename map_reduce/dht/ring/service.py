@@ -97,7 +97,7 @@ class RingService:
         Raises:
             ClusterError: the node could not join.
         """
-        began_s = self._clock.now_s()
+        started_s = self._clock.now_s()
         limit_s = JOIN_S_MAX
         timeout_s = self._peers.timeout_s
         while True:
@@ -111,7 +111,7 @@ class RingService:
                 if self._peers.overdue_at_s > overdue_at_s:
                     limit_s = SLOW_JOIN_S_MAX
                     timeout_s = max(timeout_s, min(2 * timeout_s, GREETING_S_MAX))
-                if self._clock.now_s() - began_s > limit_s or self._closing.is_set():
+                if self._clock.now_s() - started_s > limit_s or self._closing.is_set():
                     raise
                 log.info("not joined yet: %s", error)
             self._closing.wait(JOIN_RETRY_S)
