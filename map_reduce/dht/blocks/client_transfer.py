@@ -93,8 +93,7 @@ class Upload:
         return None
 
     def finish(self) -> dict[BlockRef, Unreachable]:
-        """Send the remaining copies, and return an error for each block that is not
-        acknowledged."""
+        """Send the remaining copies, and return an error for each unacknowledged block."""
         self._send(self._members)
         errors = {}
         for ref, _, group, _ in self._blocks:

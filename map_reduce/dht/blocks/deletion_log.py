@@ -90,8 +90,7 @@ class DiskEndedJobs:
         return lines
 
     def _rewrite(self) -> None:
-        """Rewrite the log without expired or torn lines, so that the next entry starts a new
-        line."""
+        """Rewrite the log without expired or torn lines, so that appends start on a new line."""
         new = self._path.with_suffix(".new")
         new.write_bytes(b"".join(map(_encode_line, self._lines)))
         sync_path(new)

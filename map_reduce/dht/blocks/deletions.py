@@ -41,8 +41,7 @@ class DeletedJobs:
         self._jobs: dict[str, tuple[float, bool]] = {}
 
     def note(self, ended: EndedJob, age_s: float = 0.0) -> bool:
-        """Record a deletion that was reported ``age_s`` seconds ago, and return whether it is
-        new."""
+        """Record a job deletion from ``age_s`` seconds ago, and return whether it is new."""
         _, all_blocks = self._jobs.get(ended.job_id, (0.0, None))
         self._jobs[ended.job_id] = (self._now_s() - age_s, ended.blocks or bool(all_blocks))
         self._forget_old()

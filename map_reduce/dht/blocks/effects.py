@@ -101,7 +101,10 @@ class Throttle(msgspec.Struct, frozen=True):
 
 
 class UseDisk(NamedTuple):
-    """Call a function that reads or writes blocks, and return its result or its MapReduceError."""
+    """Call a function that reads or writes blocks, and resume with its result.
+
+    Raises MapReduceError if the call fails.
+    """
 
     call: Callable[[], Any]
 

@@ -103,8 +103,7 @@ class Inventory:
         return sum(end - start for start, end in self._spans(arc))
 
     def digest(self, arc: Arc) -> bytes:
-        """Return the combined digest of all blocks in the arc, which is all zeros if it is
-        empty."""
+        """Return the XOR of the digests of all blocks in the arc, or zeros if it is empty."""
         digests = map(self._digests.__getitem__, self._in(arc))
         return functools.reduce(operator.xor, digests, 0).to_bytes(DIGEST_BYTES, "big")
 

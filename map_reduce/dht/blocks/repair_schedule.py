@@ -45,8 +45,7 @@ class RepairSchedule:
         self._next_s = min(self._next_s, now_s + self._settle_s)
 
     def due(self, place: RingPosition, now_s: float) -> bool:
-        """Return whether a pass is due. If so, schedule the next one for ``interval_s`` from
-        now."""
+        """Return whether a repair pass is due, and if so, schedule the following pass."""
         if place != self._seen:
             if now_s - self._changed_s > self._settle_s:
                 self._changing_since_s = now_s

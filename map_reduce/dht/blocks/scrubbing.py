@@ -37,8 +37,7 @@ class ScrubQueue:
             self._suspects[name] = None
 
     def next(self, all_names: Callable[[], Iterable[str]], now_s: float) -> str | None:
-        """Return the next block to verify, or None. ``all_names`` lists the blocks of a new
-        round."""
+        """Return the next block to verify, or None. ``all_names`` supplies each new round."""
         if self._suspects:
             name = next(iter(self._suspects))
             del self._suspects[name]

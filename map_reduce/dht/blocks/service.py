@@ -97,8 +97,7 @@ class RingBlocks:
         return names[0] if self._balancer is None else self._balancer.choose(names, size_bytes)
 
     def digest_of(self, data: bytes) -> bytes:
-        """Return the digest for a block with this data, or a placeholder if digests are not
-        used."""
+        """Return the digest of a block's data, or a placeholder if digests are disabled."""
         return UNCHECKED if self._alone else digest_of(data)
 
     def put(

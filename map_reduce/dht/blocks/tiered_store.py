@@ -20,8 +20,7 @@ SMALL_BYTES_MAX = 64 * 1024
 
 
 class TieredBlockStore:
-    """A BlockStore that keeps up to ``memory_bytes_max`` of small blocks in memory, others on
-    disk."""
+    """A disk store that keeps up to ``memory_bytes_max`` bytes of small blocks in memory."""
 
     def __init__(self, disk: DiskBlockStore, *, memory_bytes_max: int) -> None:
         self._memory = MemoryBlockStore()

@@ -284,8 +284,7 @@ def store(
 def _store_intermediate(
     ref: BlockRef, group: Sequence[Member], me: Member | None, piece_bytes: int
 ) -> BlockProcedure[tuple[Member, ...]]:
-    """Store an intermediate block on one member after another, and return the first that
-    suffice."""
+    """Send an intermediate block to members until enough have it, and return its holders."""
     wanted = intermediate_copies(len(group))
     holders: list[Member] = []
     problems = []

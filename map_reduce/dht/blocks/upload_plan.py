@@ -34,8 +34,7 @@ This is longer than the node itself waits for an unresponsive holder of a part.
 
 
 class SendParts(NamedTuple):
-    """An effect that sends each part to its node. The result lists the parts that were not
-    stored."""
+    """An effect that uploads each part to its node, and returns the parts that failed."""
 
     receivers: Mapping[BlockRef, Member]
 
@@ -102,8 +101,7 @@ class Spreader:
     def _build(
         self, orders: Mapping[Member, Sequence[BlockParts]], holders: Holders
     ) -> Generator[AskAll, Any, list[Member]]:
-        """Poll the builds, updating ``holders``. Return the nodes that stalled or did not
-        respond."""
+        """Poll the builds and update ``holders``. Return the stalled or unresponsive nodes."""
         name = f"{self._script_id}/{next(self._turns)}"
         asked = {at: BuildBlocks(name, tuple(blocks), HOLD_S) for at, blocks in orders.items()}
         earlier: dict[Member, object] = {}

@@ -10,6 +10,6 @@ Records are CASPaxos registers that keep their configuration inside the value; s
     service.py        runs the proposer on a node or a client; parallel.py sends its requests
     replica.py        runs the acceptor on a node; store.py and disk_store.py keep its state
     lease.py          lets one master at a time change a record
-    effects.py        the effects by which other procedures use records
+    effects.py        the effects through which other procedures access records
     repair.py         replaces lost members (repair_plan.py), and deletes records (tombstones.py)
 """

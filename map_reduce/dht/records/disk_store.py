@@ -204,8 +204,7 @@ class DiskRecordStore:
         self._changed.notify_all()
 
     def _read_journal(self) -> JournalContents | None:
-        """Read the journal. Return None if it is missing, or was corrupt and has been moved
-        aside."""
+        """Read the journal. Return None if it is missing, or corrupt and thus moved aside."""
         data = self._folder.read(JOURNAL)
         if data is None:
             return None

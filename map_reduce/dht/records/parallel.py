@@ -187,8 +187,7 @@ class ParallelRequester:
         posted: dict[P, Posted],
         remote: Mapping[P, tuple[Address, LaneCall]],
     ) -> None:
-        """Use the thread pool to read replies to posted requests, and to send all other
-        requests."""
+        """Use the thread pool to read replies to sent requests, and to send the others."""
         for peer, (address, call) in remote.items():
             request = posted.pop(peer, None)
             if request is not None:

@@ -396,8 +396,7 @@ class Proposer:
             return
 
     def reconfigure(self, record: Record, members: Config) -> RecordProcedure[RecordState]:
-        """Replace a record's members, after completing any change that another node left
-        unfinished.
+        """Replace a record's members, after completing any unfinished reconfiguration.
 
         Raises:
             Refused: another node changed the members concurrently, and won.
@@ -450,8 +449,7 @@ class Proposer:
             del self._known[name]
 
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
-        """Commit and return the current state, so that a reconfiguration can build on it (rule
-        2)."""
+        """Commit and return the current state, as the basis of a reconfiguration (rule 2)."""
         return (yield from self._change(record, lambda state: None)).state
 
     def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
@@ -680,8 +678,7 @@ class Proposer:
             replicas_to_ask |= dict.fromkeys(unasked)
 
     def _latest(self, record: Record, answers: HeldAnswers) -> tuple[Ballot, RecordState]:
-        """Return the highest accepted ballot and its state, or the initial state if there is
-        none."""
+        """Return the highest accepted ballot and its state, defaulting to the initial state."""
         accepted = NO_BALLOT
         state = record.initial_state
         for reply in answers.values():
@@ -707,8 +704,7 @@ class Proposer:
             self._remember(record, MembersHint(state.epoch, members))
 
     def _learn_conflicts(self, record: Record, replies: Replies) -> None:
-        """Record the higher ballots of competing proposers, so that the next ballot outbids
-        them."""
+        """Record competing proposers' ballots, so that the next ballot outbids them."""
         for reply in replies.values():
             if isinstance(reply, RecordConflict):
                 self._number = max(self._number, reply.promised.number)

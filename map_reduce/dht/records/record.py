@@ -57,8 +57,7 @@ class Birth(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return sha256(self.encode()).hexdigest()
 
     def record(self, label: str = "") -> Record:
-        """Return the job's main record, or the one with this label. All start with equal
-        members."""
+        """Return the job's main or labelled record. All have the same initial members."""
         if label:
             return Record(f"{self.name}/{label}", self.members)
         return Record(self.name, self.members, self.first)

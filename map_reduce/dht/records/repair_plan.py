@@ -81,8 +81,7 @@ class ReplicaTracker:
         self._unseen_since_s.pop(replica.address, None)
 
     def missed(self, address: Address) -> None:
-        """Record that the replica for this address is absent, or that its node stores no
-        records."""
+        """Record that the replica at this address is absent or stores no records."""
         self._away = {replica for replica in self._away if replica.address != address}
         self._unseen_since_s.setdefault(address, self._now_s())
 
@@ -195,7 +194,6 @@ class ReconfigurationPlanner:
             turn.due_s = self._now_s() + wait_s * (0.5 + self._draw())
 
     def _rank(self, state: RecordState, gone: Callable[[Replica], bool]) -> int:
-        """Return the number of live members that precede this replica in the record's member
-        list."""
+        """Return how many live members precede this replica in the record's member list."""
         present = [replica for replica in distinct_members(state.configs) if not gone(replica)]
         return present.index(self._me) if self._me in present else len(present)

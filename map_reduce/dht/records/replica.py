@@ -55,8 +55,7 @@ class LocalReplica:
         """
 
     def handle(self, message: Message) -> Message | None:
-        """Handle a record request, and respond once it is durable. Return None for other
-        messages."""
+        """Persist a record request and return its response, or None for other messages."""
         if isinstance(message, GetReplica):
             if self.leaving:
                 return No(f"{self.me} is leaving the ring")
@@ -86,8 +85,7 @@ class LocalReplica:
         return sum(not held.buried_s for held in self.all_entries())
 
     def value_of(self, name: str) -> bytes | None:
-        """Return the last value that this replica accepted, which might not be the committed
-        one."""
+        """Return the last value that this replica accepted, which can be stale or uncommitted."""
         with self._lock:
             state = self._acceptor.held(name).state
         return None if state is None else state.value

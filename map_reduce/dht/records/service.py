@@ -145,13 +145,11 @@ class Records:
         return self._own.me
 
     def handle(self, message: Message) -> Message | None:
-        """Handle a record request, and respond once it is durable. Return None for other
-        messages."""
+        """Persist a record request and return its response, or None for other messages."""
         return None if self._own is None else self._own.handle(message)
 
     def bury_job(self, job_id: str) -> None:
-        """Bury the records of a job that no client needs. This is final, so it needs no
-        majority."""
+        """Bury the records of a job that no client needs. This requires no majority."""
         with self._lock:
             self._proposer.forget_job(job_id)
         if self._own is not None:
@@ -201,8 +199,7 @@ class Records:
     def reconfigure(
         self, record: Record, members: Config, *, within_s: float = WITHIN_S
     ) -> RecordState:
-        """Replace a record's members, after completing any change that another node left
-        unfinished.
+        """Replace a record's members, after completing any unfinished reconfiguration.
 
         Raises:
             Refused: another node changed the members concurrently, and won.
@@ -327,8 +324,7 @@ class Records:
         return perform(procedure, execute, self._lock)
 
     def _look_up(self, record: Record) -> None:
-        """Add the replicas at the record's ring position as hints, in case its members have
-        moved."""
+        """Add the replicas at the record's ring position as hints, in case the record moved."""
         try:
             self.discover_replicas()
             nearby = self.choose_members(identifier_of(names.job_of(record.name)))

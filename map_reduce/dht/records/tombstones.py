@@ -38,8 +38,7 @@ class TombstoneChecks:
         self._due_s: dict[str, tuple[bool, float]] = {}
 
     def due(self, held: Held) -> bool:
-        """Return whether to read the record now, in order to bury it if its deletion is
-        committed."""
+        """Return whether it is time to read the record, and to bury it if it was deleted."""
         if held.state is None:
             return False
         now_s = self._now_s()

@@ -12,6 +12,6 @@ Read in this order::
     view.py             the known members, spread by gossip; ``known_peers.py`` adds lost ones
     service.py          runs a member on a node
     placement.py        which members store a block
-    survey.py           lists the members of a healthy ring; ``census.py`` those of a broken one
-    invariants.py       what must always hold; tests, simulators and ``map-reduce ring`` check it
+    survey.py           lists the members of a healthy ring; ``census.py`` handles broken rings
+    invariants.py       the invariants that tests, simulators and ``map-reduce ring`` check
 """

@@ -62,8 +62,7 @@ class Census(NamedTuple):
 
 
 def census(start: Sequence[Address]) -> Procedure[Census]:
-    """Query every node that can be discovered from ``start``. Nodes that nobody lists are
-    missed."""
+    """Query every node that is discoverable from ``start``. Unlisted nodes are missed."""
     places: dict[Address, Place] = {}
     failures: dict[Address, str] = {}
     untrusted: set[Address] = set()

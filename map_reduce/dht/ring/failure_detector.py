@@ -167,8 +167,7 @@ class FailureDetector:
         self._alone_since_s = None
 
     def failed(self, member: Member, *, refused: bool = False) -> None:
-        """Record a failed request. ``refused`` means that nothing listens at the member's
-        address."""
+        """Record a failed request. ``refused`` means that the connection was refused."""
         now_s = self._note_own_activity()
         if (suspicion := self._suspicions.get(member)) is None:
             _evict_oldest(self._suspicions)
@@ -250,8 +249,7 @@ class FailureDetector:
         return since_s is not None and self._now_s() - since_s >= timeout_s
 
     def ended(self, member: Member) -> bool:
-        """Return whether the member has definitely left, or been replaced by a later
-        incarnation."""
+        """Return whether the member has definitely left or been restarted."""
         return self._ended.get(member.address, -1) >= member.incarnation
 
     def suspects(self, member: Member) -> bool:

@@ -390,7 +390,7 @@ class RingState:
 
     @property
     def why_cut_off(self) -> str:
-        """A message that tells the operator what to do if this member is cut off, or else ""."""
+        """Instructions for the operator if this member is cut off, or else an empty string."""
         if not self.cut_off:
             return ""
         others = [str(member) for member in self._whole_ring or self.successors]

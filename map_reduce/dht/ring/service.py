@@ -68,7 +68,7 @@ class RingService:
             return self._member.members()
 
     def why_cut_off(self) -> str:
-        """Return a message that tells the operator what to do if this node is cut off, or ""."""
+        """Return instructions for the operator if this node is cut off, or an empty string."""
         with self._lock:
             return self._member.why_cut_off
 

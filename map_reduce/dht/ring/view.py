@@ -258,8 +258,7 @@ class MembershipView:
         self._news.clear()
 
     def news(self, now_s: float) -> tuple[Sighting, ...]:
-        """Return the most recent membership changes for a gossip message, and count them as
-        sent."""
+        """Return the latest membership changes for a gossip message, and count them as sent."""
         transmissions_max = 3 * (len(self._living) + 1).bit_length()
         latest: list[Sighting] = []
         for address in list(islice(reversed(self._news), NEWS_MAX)):
@@ -272,8 +271,7 @@ class MembershipView:
         return tuple(latest)
 
     def digests(self) -> tuple[int, ...]:
-        """Return a digest per sector of the live members and this one, or () if the view is
-        full."""
+        """Return each sector's digest, including this member, or () if the view is full."""
         if self.is_full:
             return ()
         digests = list(self._digests)
@@ -381,8 +379,7 @@ class MembershipView:
         self._toggle_digest(member, sighting.version)
 
     def _toggle_digest(self, member: Member, version: int) -> None:
-        """Add the member to its sector's digest, or remove it. XOR makes these the same
-        operation."""
+        """Add the member to its sector's digest, or remove it. XOR does both."""
         self._digests[_sector(member)] ^= _digest(member, version)
         self._living_tuple = None
 
