@@ -32,6 +32,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import name_tracing
 import psutil
 import pytest
 import real_time
@@ -279,7 +280,12 @@ _FILES_THAT_SHARE = pytest.StashKey[set[Path]]()
 """The files with a test that shares a fixture with the whole session."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    name_tracing.pytest_addoption(parser)
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    name_tracing.pytest_configure(config)
     config.pluginmanager.register(real_time, real_time.NAME)
     config.pluginmanager.register(systems, "systems")
     if config.pluginmanager.hasplugin("xdist"):

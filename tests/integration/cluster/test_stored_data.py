@@ -10,9 +10,13 @@ import gzip
 import json
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
-from releases import Versions, for_releases_since, releases_since
+from name_tracer import KEY
+from name_tracing import is_tracing, separate_log
+from releases import LAST_RELEASE, Versions, for_releases_since, releases_since
+from stored_names import PUBLIC, read_table, read_trace
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -46,15 +50,20 @@ class Visit:
 def parse(line):
     page, _, size = SPACE.split(line)
     return Visit(page, json.loads(size))
+
+async def count_later(number, line):
+    with open("calls.log", "a") as log:
+        print(line, file=log)
+    return [(line, 1)]
 """,
 }
 
 CACHED_RUNS = '''
-import contextlib, enum, functools, io, json, os, random, re, shlex, sys, warnings
+import contextlib, enum, functools, importlib, io, json, os, random, re, shlex, sys, warnings
 import helper
 import msgspec
 from map_reduce import Cache, Csv, JsonArray, JsonLines, Options, Retry, ServerInterface
-from map_reduce import TextRecords, WholeFiles
+from map_reduce import Skip, TextRecords, WholeFiles
 from map_reduce import counter, maps, origin, per_worker, reducers
 from map_reduce.cli import main
 
@@ -241,6 +250,107 @@ def steps_since_0_7_0():
     joined = server.read([("tea", 3)], options=separated).join(prices, on=0)
     yield "separate items", joined.map(lambda pair: int(called(pair)[1][1])).collect()
 
+GENERATOR = random.Random(1)
+
+def draw(item):
+    return called(item), random.random()
+
+def refer_to(value):
+    """Return a function whose fingerprint has this value."""
+    return lambda number: called(number if value is None else -number)
+
+def wrappers():
+    """Reach the library's functions and classes that no other case has in its keys."""
+    import pickle
+    import pandas
+    from map_reduce.counters import Origin
+    from map_reduce.execution.step_failures import StepLabel
+    from map_reduce.pickling.broadcast import Broadcast, BroadcastDict
+    from map_reduce.readers.frames import DataFrameRows
+
+    def paid(items):
+        return sorted(items.map(called).collect(), key=repr)
+
+    sales = server.read(Csv("sales.csv", types={"amount": int}), options=CACHE).map(called)
+    cities = server.read(Csv("cities.csv"))
+    yield "directions", paid(sales.sort(("city", "amount"), reverse=(True, False)))
+    merged = sales.join(cities, on="city", merge=True)
+    yield "merged rows", paid(merged)
+    plain = server.read(Csv("sales.csv"), options=CACHE).assign(name=lambda sale: str(called(sale)))
+    yield "dropped columns", paid(plain.sort("city").select("name"))
+    yield "fold", sales.map(lambda sale: sale["amount"]).reduce(lambda a, b: called(a) + b)
+    named = "collect", "max", "median", "min", "stdev"
+    every = {name: getattr(reducers, name) for name in named}
+    every |= {"quantile": reducers.quantile(0.5), "bottom": reducers.bottom(1)}
+    yield "reducers", paid(sales.map(lambda sale: (0, sale["amount"])).reduce_by_key(every))
+    yield "matches", job("visits.log", maps.matches("home"), add)
+    yield "plain sum", paid(sales.map(lambda sale: (0, sale["amount"])).reduce_by_key(add, add))
+    rows = server.read(Csv("sales.csv"), options=CACHE)
+    yield "frames", paid(rows.map_batches(lambda frame: frame, format="arrow"))
+    yield "frames, calls", rows.map_batches(called, format="arrow", retry=1).collect()
+    frame = pandas.DataFrame({"id": [1]})
+    yield "data frame", paid(server.read(frame, options=CACHE))
+    yield "dataset", paid(server.read(server.dataset(frame), options=CACHE))
+    with open("many.csv", "w") as file:
+        file.write("id,day\\n" + "".join(f"{number},{number % 9}\\n" for number in range(250)))
+    packed = server.read(Csv("many.csv")).sort("day").start()
+    yield "packed rows", job(packed, lambda _, row: [(called(row)["day"], 1)], add)
+    cities = server.read(Csv("cities.csv"), options=CACHE)
+    for function, size in (ask_both, None), (ask_pairs, 2), (ask_pairs_later, 2):
+        named = cities.with_column("name", function, "city", "country", batch_size=size)
+        yield f"{function.__name__}, calls", named.collect()
+    words = server.read(["a", "a"], options=CACHE)
+    yield "equal items with a default, calls", words.map(ask, dedupe=True, default="").collect()
+
+    seeded = Options(cache=True, seed=1)
+    numbers = server.read(range(3), options=seeded)
+    pairs = numbers.map(lambda number: (number, number))
+    yield "seeded join", paid(pairs.join(server.read([(1, 2)]), on=0).map(draw))
+    yield "seeded groups", paid(numbers.concat(server.read([5])).group_by(abs).map(draw))
+    yield "seeded batches", paid(numbers.map_batches(lambda batch: [draw(batch)], size=2))
+    yield "seeded reduce", paid(pairs.reduce_by_key(lambda key, values: draw(key)))
+    yield "seeded job", job("visits.log", lambda _, line: [draw(line)], add, seeded)
+    limited = Options(cache=True, seed=1, retry=1)
+    yield "seeded job, calls", job("visits.log", lambda _, line: [draw(line)], add, limited)
+
+    numbers = server.read([1], options=CACHE)
+    # A job gives a Broadcast only with the C extension, and the release runs without it.
+    counts = Broadcast([(pickle.dumps((["a"], [2]), 5), 1)], "job")
+    yield "broadcast", numbers.map(refer_to(counts)).collect()
+    yield "loaded broadcast", numbers.map(refer_to(BroadcastDict(a=2))).collect()
+    settings = PAID, Options(on_bad_record=Skip(1)), Retry(2), Csv("sales.csv"), Origin("a", 1)
+    yield "settings", numbers.map(refer_to(settings)).collect()
+    yield "label", numbers.map(refer_to(StepLabel(1, "map"))).collect()
+    yield "rows of a frame", numbers.map(refer_to(DataFrameRows.of(frame))).collect()
+    yield "generator", numbers.map(lambda number: GENERATOR and called(number)).collect()
+    public = [name.split(":") for name in open("public names.txt").read().split()]
+    definitions = [getattr(importlib.import_module(module), name) for module, name in public]
+    yield "public names", numbers.map(refer_to(definitions)).collect()
+
+def ask_pairs(cities, countries):
+    return [*map(ask, cities, countries)]
+
+async def ask_pairs_later(cities, countries):
+    return ask_pairs(cities, countries)
+
+async def ask_both(city, country):
+    return ask(city, country)
+
+def shell_wrappers():
+    for arguments in (
+        "--key 1 --sort",
+        "--value 3",
+        "--value 3 --reduce sum,count",
+        "--reduce count",
+        "--key 1 --value 'f[3] * 2' --reduce max --sort",
+        "--map 'f[1]' --reduce count --total",
+        "--map '(f[1], f[3])' --reduce sum",
+        "--where line --map 'fields(1, value=3)' --reduce max --sort",
+        "--where line --map 'lambda n, line: [(n, 1)]' --reduce sum",
+    ):
+        yield arguments, shell(f"visits.log {arguments} --cache")
+    yield "async map, calls", shell("visits.log --where line --map helper:count_later --cache")
+
 def report(kind, cases):
     """Print the result of each case, and the calls and the entries that it has made."""
     entries = os.path.join(os.environ["XDG_CACHE_HOME"], "map-reduce")
@@ -257,6 +367,11 @@ def report(kind, cases):
         print(json.dumps([f"{kind}: {name}", repr(result), calls, new]))
 
 warnings.simplefilter("ignore")
+if sys.argv[1] == "wrappers":
+    with ServerInterface("embedded", quiet=True, slots=1) as server:
+        report("wrappers", wrappers())
+    report("shell wrappers", shell_wrappers())
+    sys.exit()
 with ServerInterface("embedded", quiet=True, slots=1) as server:
     report("job", jobs())
     helper.change_settings()
@@ -462,6 +577,16 @@ with ServerInterface("embedded", quiet=True, slots=1) as server:
 """
 
 
+def list_public_names() -> list[str]:
+    """Return the public functions and classes under the names that they have in keys."""
+    names = []
+    for row in read_table():
+        if PUBLIC in row.marks:
+            moved = [member[3:] for member in row.members if member.startswith("as=")]
+            names.append("map_reduce." + (moved[0] if moved else row.name))
+    return names
+
+
 @pytest.fixture
 def versions(tmp_path: Path) -> Versions:
     versions = Versions(tmp_path)
@@ -469,22 +594,33 @@ def versions(tmp_path: Path) -> Versions:
         (versions.home / name).parent.mkdir(parents=True, exist_ok=True)
         (versions.home / name).write_text(text)
     (versions.home / "packed.gz").write_bytes(gzip.compress(b"a\nb\n"))
+    (versions.home / "public names.txt").write_text("\n".join(list_public_names()))
     shutil.make_archive(str(versions.home / "days"), "zip", versions.home / "days")
     return versions
 
 
 @for_releases_since("0.3.0")
 def test_the_cache_is_reused_without_a_call(versions: Versions, release: str) -> None:
-    then, now = (
-        [*map(json.loads, versions.script(version, CACHED_RUNS, release).splitlines())]
-        for version in (release, None)
-    )
+    log = versions.folder / "names.log"
+    parts = [release, "wrappers"] if release in releases_since("0.7.0") else [release]
+
+    def run_cases(version: str | None) -> list[list[Any]]:
+        outputs = [versions.script(version, CACHED_RUNS, part) for part in parts]
+        return [json.loads(line) for output in outputs for line in output.splitlines()]
+
+    then = run_cases(release)
+    with separate_log(log):
+        now = run_cases(None)
     assert [name for name, _, _, entries in then if not entries] == []
     assert sum(calls for _, _, calls, _ in then) > 50
     assert [case[:2] for case in now] == [case[:2] for case in then]
     assert [name for name, _, calls, _ in now if calls] == []
     # Ready-made functions show their work by new entries. Stages of calls add some in each run.
     assert [name for name, _, _, entries in now if entries and not name.endswith("calls")] == []
+    if release == LAST_RELEASE and is_tracing():
+        covered = {name for name, row in read_trace(log).items() if KEY in row.marks}
+        in_keys = {row.name for row in read_table() if row.marks & {KEY, PUBLIC}}
+        assert sorted(in_keys - covered) == [], "CACHED_RUNS needs a case for these names in keys"
 
 
 def test_cheap_steps_reuse_the_stages_of_a_release(versions: Versions) -> None:
