@@ -1,5 +1,8 @@
-"""Collects what nodes have of a job: for a master that has taken it over, and from nodes that join
-later, since they may have been restarted with map outputs on their disks."""
+"""Asks nodes which attempts and outputs they have for a job.
+
+A master does this when it takes over a job. It also queries nodes that join later, because they may
+have restarted with map outputs on their disks.
+"""
 
 from __future__ import annotations
 
@@ -28,25 +31,30 @@ from map_reduce.scheduling.master.context import MasterContext
 from map_reduce.scheduling.master.journal import Journal
 
 ADOPTION_S = 0.5
-"""How long a new master waits for the nodes' answers, unless it runs late itself. Later answers are
-ignored, so the attempts of those nodes run again."""
+"""Time that a new master waits for the nodes' responses. It is extended if this node is lagging.
+
+Late responses are ignored, so the attempts on those nodes run again.
+"""
 
 SILENCES_MAX = 10
-"""A node that has not answered so often is no longer asked for its restored work."""
+"""Number of failed queries after which a master stops asking a node for its restored work."""
 
 
 def collect_holdings(
     context: MasterContext, journal: Journal, written: LedgerContents
 ) -> Steps[TakenOver]:
-    """Ask all nodes at once for their attempts and outputs. Returns the scheduler's first event."""
+    """Query all nodes concurrently for their attempts and outputs of a job.
+
+    Return the result as the first event for the new master's scheduler.
+    """
     nodes = context.nodes()
     outputs: dict[Member, list[OutputKey]] = {}
     for win in written.maps:
         key = OutputKey(win.task, win.number, win.epoch, win.first)
         outputs.setdefault(win.node, []).append(key)
     listed = {node.member for node in nodes}
-    # Outputs that are no longer needed, or that were on a lost node, can have been made again
-    # without any node knowing of it.
+    # Only map outputs on current nodes are listed as committed. An output that is no longer needed,
+    # or that was on a lost node, may have been recomputed without any node knowing.
     useful = [win for win in written.maps if win.node in listed]
     maps = to_bitmap(win.task for win in useful if not win.first)
     parts = tuple((win.task, win.first) for win in useful if win.first)
@@ -71,12 +79,15 @@ def collect_holdings(
 
 
 class RestoredWorkSearch:
-    """Asks each node once for the work that it has from before its start. Nodes that were there
-    when the job began have none. Safe to use from many threads.
+    """Queries new nodes for the work that they have kept from before a restart.
+
+    Each node is queried until it gives one complete response, or fails to respond ``SILENCES_MAX``
+    times. Nodes that were present when the job started have no such work, and are skipped.
+    Thread-safe.
 
     Args:
         first: the master's first event.
-        on_event: called with each answer, as an event.
+        on_event: called with a ``WorkRestored`` event for each response that lists any work.
     """
 
     def __init__(self, job_id: str, first: Event, on_event: Callable[[Event], object]) -> None:
@@ -85,7 +96,8 @@ class RestoredWorkSearch:
         self._lock = threading.Lock()
         self._is_asking = False
         self._listed: set[Member] = set()
-        self._silences: dict[Member, int] = {}  # of the nodes that are still to be asked
+        # This maps each node that still has to be queried to its number of failed queries.
+        self._silences: dict[Member, int] = {}
         if isinstance(first, NodesKnown):
             self._listed = {node.member for node in first.nodes}
         elif isinstance(first, TakenOver):
@@ -103,7 +115,10 @@ class RestoredWorkSearch:
             self._listed = set(members)
 
     def next_round(self, stage: int) -> Steps[None] | None:
-        """Return the steps that ask the remaining nodes; None if there are none, or some run."""
+        """Return the steps that query the remaining nodes.
+
+        Return None if no nodes remain, or if the previous round is still running.
+        """
         with self._lock:
             if self._is_asking or not self._silences:
                 return None

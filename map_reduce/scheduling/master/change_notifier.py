@@ -1,8 +1,10 @@
-"""Wakes the threads of this process that wait for a change of a job or a check.
+"""Wakes the threads of this process that wait for a job or a function check to change.
 
-A thread that waits first listens, then asks, and if the answer was "not yet", waits for the next
-change. So it misses no change between asking and waiting. This wakes clients in the node's own
-process; for other clients, the node holds the request (``long_poll.py``).
+A thread first subscribes, then queries the state, and waits for the next change only if the result
+is not ready. This way it cannot miss a change between the query and the wait.
+
+Clients in the node's own process are woken directly. Other clients use long polling
+(``long_poll.py``).
 """
 
 from __future__ import annotations
@@ -15,25 +17,25 @@ from map_reduce.system import signals
 
 
 class ChangeListeners:
-    """Listeners by name; :meth:`note` calls them. Safe to use from many threads."""
+    """A thread-safe registry of change callbacks, keyed by the name that they listen to."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._waiting: dict[str, list[Callable[[], None]]] = {}
 
     def note(self, name: str) -> None:
-        """Report a change. Never waits."""
+        """Call all listeners that are registered for ``name``. This does not block."""
         with self._lock:
             for wake in self._waiting.get(name, ()):
                 wake()
 
     def listen(self, name: str, wake: Callable[[], None]) -> None:
-        """Call ``wake`` at each change of ``name``. It must not wait."""
+        """Register ``wake`` to be called whenever ``name`` changes. The callback must not block."""
         with self._lock:
             self._waiting.setdefault(name, []).append(wake)
 
     def leave(self, name: str, wake: Callable[[], None]) -> None:
-        """Undo :meth:`listen`. After this returns, ``wake`` is no longer called."""
+        """Unregister a listener. ``wake`` is not called again after this method returns."""
         with self._lock:
             self._waiting[name].remove(wake)
             if not self._waiting[name]:
@@ -41,7 +43,7 @@ class ChangeListeners:
 
     @contextmanager
     def hearing(self, name: str) -> Iterator[threading.Event]:
-        """Yield an event that each change of ``name`` sets during the ``with`` block."""
+        """Yield an event that is set whenever ``name`` changes during the ``with`` block."""
         event = signals.Event()
         self.listen(name, event.set)
         try:

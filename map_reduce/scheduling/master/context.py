@@ -28,19 +28,21 @@ from map_reduce.util.environment import Secrets
 log = logging.getLogger("map_reduce.jobs.master.context")
 
 END_JOB_TRIES = 4
-"""How often to repeat a message to a busy node. If it misses all, its next repair learns of the
-end."""
+"""Maximum number of tries to notify a busy node that a job or a stage has finished.
+
+A node that misses all of them finds out during its next block repair.
+"""
 
 
 class LocalPeer(Protocol):
-    """This node's identity and its current load. Its ``Peers`` implement this."""
+    """This node's identity and current load. The node's ``Peers`` object implements this."""
 
     @property
     def member(self) -> Member: ...
 
     @property
     def allowance_s(self) -> float:
-        """How much more time this node gives others now, since it runs late itself."""
+        """Extra time that this node currently adds to its timeouts, because it is lagging."""
 
 
 class OrderPost(Protocol):
@@ -56,7 +58,12 @@ class OrderPost(Protocol):
 
 
 class EndedStage(NamedTuple):
-    """A stage for the cache. ``is_wanted`` says whether its job still waits for it to be stored."""
+    """A finished stage that is to be stored in the cache.
+
+    Attributes:
+        is_wanted: returns whether the job is still waiting for the stage to be stored.
+        secrets: the secret values that the job's functions contain.
+    """
 
     job_id: str
     job_name: str
@@ -64,29 +71,32 @@ class EndedStage(NamedTuple):
     stored: StoredStage
     end: StageEnd
     is_wanted: Callable[[], bool]
-    secrets: Secrets = ()  # that the job's functions hold
+    secrets: Secrets = ()
 
 
 class MasterContext(msgspec.Struct, frozen=True):
     """The settings and collaborators that the masters of one node share.
 
     Args:
-        nodes: the usable nodes now.
-        alone: whether the ring will always be this node alone, with its records in memory. Then
-            every step is carried out at once in the current thread.
-        orders: sends orders about attempts; a silent node delays no decision.
-        driver: runs the steps of masters and the watcher.
-        lease_s: how long to wait for a silent master if no node is busy.
-        leases: chooses the length of this node's leases.
-        limits: those of each job's scheduler.
-        changes: notified when a job gets its master here, and when it ends.
+        nodes: returns the nodes that can currently run tasks.
+        alone: whether this node will always be the ring's only member, with its records in memory.
+            If so, steps run synchronously in the calling thread.
+        orders: sends orders in the background, so that an unresponsive node does not delay
+            scheduling.
+        driver: runs the steps of the masters and the watcher.
+        lease_s: how long to wait for an unresponsive master if no node is overloaded.
+        leases: chooses the duration of this node's leases.
+        limits: the limits for each job's scheduler.
+        changes: notified when this node becomes a job's master, and when the job finishes.
         scheduler: creates the scheduler of each job.
-        note_past: adds an ended job to the history; returns the line for other nodes.
-        final_value: returns the value of an ended job's record if this node has it, or None.
-        ended: called with the last phase of each job whose master is here.
-        has_free_slot: whether this node could begin a task now.
-        store_stage: stores a stage of a pipeline in the cache. It can take long.
-        has_engine: whether the tasks run on an engine. The node is then alone.
+        note_past: adds a finished job to the history, and returns the encoded entry for other
+            nodes.
+        final_value: returns the value of a finished job's record, or None if this node does not
+            have it.
+        ended: called with the final phase of each job whose master is on this node.
+        has_free_slot: returns whether this node could start a task now.
+        store_stage: stores a pipeline stage in the cache. This can be slow.
+        has_engine: whether the tasks run on an engine. This implies ``alone``.
     """
 
     me: LocalPeer
@@ -108,14 +118,17 @@ class MasterContext(msgspec.Struct, frozen=True):
     has_engine: bool = False
 
     def run(self, crew: ThreadGroup, steps: Steps[None]) -> None:
-        """Run these steps in threads of the group, or at once if the node is alone."""
+        """Run steps in a thread group, or synchronously if this is a standalone node."""
         if self.alone:
             run_logging_errors(partial(self.driver.finish, steps), "map-reduce")
         else:
             self.driver.start(crew, steps)
 
     def broadcast(self, message: EndJob | DeleteStageData) -> None:
-        """Send a message to every node, once. A node that misses it learns of it when it asks."""
+        """Send a message to every node, without waiting for the responses.
+
+        A node that misses the message finds out when it next asks about the job.
+        """
         for node in self.nodes():
             self.driver.start(ThreadGroup.SENDERS, send_end_job(node.member, message))
 
@@ -125,8 +138,10 @@ class MasterContext(msgspec.Struct, frozen=True):
 
 
 def send_end_job(member: Member, message: EndJob | DeleteStageData) -> Steps[None]:
-    """Notify a node of the end of a job or a stage. The message can be lost; it is repeated a few
-    times if the node is only busy."""
+    """Notify a node that a job or a stage has finished.
+
+    Delivery is best effort: the message is retried a few times, but only if the node is busy.
+    """
     for tries_left in reversed(range(END_JOB_TRIES)):
         try:
             yield Ask(member.address, message, (Done,))

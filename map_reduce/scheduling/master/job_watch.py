@@ -1,26 +1,27 @@
-"""Decides when a watcher takes a job over from a silent master.
+"""Decides when a watcher takes over a job from an unresponsive master.
 
-    the master answers ─▶ do nothing
-    it is silent, or says that it is not the master
+    the master responds ─▶ do nothing
+    it does not respond, or denies being the master
         └─▶ read the job's record
-              it has changed since it was last read ─▶ a master is at work: start again
-              it has not, for as long as the lease  ─▶ take over
+              changed since the last read    ─▶ a master is active: start again
+              unchanged for the whole lease  ─▶ take over
 
-- The master renews its lease by writing the record, so a watcher that cannot reach the master still
-  sees in the record that it is at work. So two nodes that can't reach each other don't keep taking
-  a job from one another.
-- A master answers only while it can write to the record. If it has lost the record's members, it
-  must not stop watchers that can still reach them.
-- The length of a lease affects only speed, not correctness. A watcher counts the seconds by its own
-  clock, from its own first look; the compare-and-set of the epoch decides which node takes over.
-- Watchers are *staggered* by their rank among the nodes that could take over, as this watcher sees
-  them. So usually one tries and the others see its success. If two try at once, one of them only
-  wastes a write.
-- A watcher does not wait for a master that has resigned, that was restarted and does not know the
+- The master renews its lease by writing the record, so even a watcher that cannot reach the master
+  can see that it is active. Two nodes that cannot reach each other therefore do not keep taking a
+  job from one another.
+- A master confirms its role only while it can write to the record. If it is cut off from the
+  record's members, it must not hold back watchers that can still reach them.
+- The lease duration affects only speed, not correctness. A watcher measures it with its own clock,
+  starting from its own first read. A compare-and-set on the epoch decides which node takes over.
+- Watchers are *staggered* by their rank among the nodes that could take over, according to each
+  watcher's own view. Usually one tries, and the others see that it has succeeded. If two try
+  concurrently, one of them merely wastes a write.
+- A watcher does not wait for a master that has resigned, that has restarted and does not know the
   job, or whose address refuses connections.
-- The record contains the length of the lease: a master of many jobs renews each lease less often. A
-  watcher that runs late itself waits longer, since it may be the slow one. With a longer lease,
-  watchers are staggered further and read less often, because a read can make a slow write fail.
+- The record contains the lease duration, because a master of many jobs renews each lease less
+  often. A watcher that is lagging waits longer, since the delay may be its own. With a longer
+  lease, watchers are staggered further apart and read less often, because a read can make a slow
+  write fail.
 """
 
 from __future__ import annotations
@@ -36,66 +37,73 @@ class WatchStep(Enum):
 
     REST = "rest"
     READ = "read"  # read the job's record
-    TAKE = "take"  # take the job over, from the last epoch seen
+    TAKE = "take"  # take over the job from the last known epoch
 
 
 class JobWatch:
-    """One watcher's knowledge of one job.
+    """A watcher's view of one job's master and lease.
 
     Args:
-        lease_s: how long to wait for a silent master, unless the record says longer.
-        now_s: this watcher's own clock, monotonic.
+        lease_s: how long to wait for an unresponsive master, unless the record specifies a longer
+            lease.
+        now_s: the current time on the watcher's monotonic clock.
     """
 
     def __init__(self, lease_s: float, now_s: float) -> None:
         self.lease = Lease()
         self._lease_s = lease_s
-        self._version = 0  # of the record when it was last read
-        self._changed_s = now_s  # when the record last changed, or the master last answered
+        self._version = 0  # the record's version at the last read
+        self._changed_s = now_s  # time of the last record change or response from the master
         self._read_s = now_s
         self._silent = False
         self._denied = False
 
     @property
     def has_live_master(self) -> bool:
-        """Whether the job has a master and it is not silent."""
+        """Whether the job has a master that is not known to be unresponsive."""
         return self.lease.master is not None and not self._silent
 
     def note_answer(self, epoch: int, now_s: float) -> None:
-        """Note an answer of the known master, with its epoch."""
+        """Record that the known master has responded with the given epoch."""
         if epoch >= self.lease.epoch:
             self._changed_s = now_s
             self._silent = self._denied = False
 
     def note_silence(self, denied: bool) -> None:
-        """Note that the master is silent. ``denied``: it has ended, or is no longer the master."""
+        """Record that the master has not confirmed its role.
+
+        Args:
+            denied: whether its process has exited, or it says that it is not the master.
+        """
         self._silent = True
         self._denied = self._denied or denied
 
     def note_record(self, lease: Lease, version: int, now_s: float) -> None:
-        """Note the lease that was read from the job's record."""
+        """Update this view with the lease that was read from the job's record."""
         self._read_s = now_s
+        # Ignore reads that show nothing new. A record that was never written has version 0.
         if version <= max(0, self._version):
-            return  # nothing new; a record that was never written has version 0
+            return
         if (lease.epoch, lease.master) != (self.lease.epoch, self.lease.master):
-            self._silent = self._denied = False  # another master: ask it first
+            # A new master has to be polled before it can count as unresponsive.
+            self._silent = self._denied = False
         self._version = version
         self.lease = lease
         self._changed_s = now_s
 
     def note_other_master(self, lease: Lease, now_s: float) -> None:
-        """Note that this node tried to be master, or was it, and the record names another one."""
+        """Record that another node holds the lease that this node held or tried to claim."""
         if lease.epoch >= self.lease.epoch:
             self.lease = lease
             self._changed_s = now_s
             self._silent = self._denied = False
 
     def step(self, now_s: float, rank: int, late_s: float = 0.0) -> WatchStep:
-        """Return the next action.
+        """Return the watcher's next action for this job.
 
         Args:
-            rank: how many nodes should try before this one.
-            late_s: extra time for the master, since this watcher runs late itself.
+            rank: the number of nodes that should try to take over before this one.
+            late_s: extra time to wait for the master, because this watcher is lagging.
         """
         if self.has_live_master:
             return WatchStep.REST

@@ -1,16 +1,19 @@
-"""Writes the records of a job on behalf of its master.
+"""Writes a job's records on behalf of its master.
 
-The journal writes the lease, the ledger and the end. Its writes carry the master's epoch. After
-another master has taken over, the records refuse them, and the old master gets :class:`Fenced`. A
-call that raises Unreachable or Undecided can be repeated as it is: each write replaces the whole
-payload of a record, so writing it twice does no harm.
+The journal writes the lease, the ledger and the job's final state. Every write carries the master's
+epoch. After another master has taken over, the records reject these writes, and the old master gets
+:class:`Fenced`. A call that raises Unreachable or Undecided can safely be retried, because each
+write replaces a record's whole payload and is therefore idempotent.
 
-A record that was never written stays with its first members, and is lost with a majority of them:
-members only look after records that exist. It cannot begin on other members instead, because two
-masters could then write it on different ones. So if a stage takes longer than a moment, or its
-master leaves, its shards are written once, a few at a time, long before they contain anything. From
-then on they move away from lost nodes. Until then, the master reports their first members, so that
-no further node is removed while one of these is missing.
+The ledger is divided into shards, each of which is a record. Members only maintain records that
+exist, so a record that was never written stays with its initial members, and is lost if a majority
+of them is lost. It cannot be created on other members instead, because two masters could then write
+it to different groups.
+
+Therefore, if a stage runs for more than a moment or its master leaves, the journal creates the
+stage's empty shards, a few at a time, long before they contain anything. From then on they migrate
+away from lost nodes. Until then, the master reports their initial members, so that no further node
+is removed while one of those is missing.
 """
 
 from __future__ import annotations
@@ -66,29 +69,32 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 WITHIN_S = 2.0
-"""The time limit for a call about a record. If it is exceeded, the master tries again later."""
+"""Timeout for one operation on a record. After a timeout, the master retries later."""
 
 REQUESTS_PER_CALL = 4
-"""The number of consecutive requests that fit in that limit, even with a busy node's extra time."""
+"""Number of sequential requests that a record operation allows for when its node is lagging."""
 
 RESIGN_WITHIN_S = 0.5
-"""A master that leaves is in a hurry, and perhaps all other nodes leave too."""
+"""Timeout for resigning. It is short because all other nodes may be shutting down too."""
 
 CREATE_SHARDS_AFTER_S = 0.5
-"""If a stage ends this soon after it has begun, its empty shards are never written."""
+"""Delay before a stage's empty shards are created. Shorter stages never create them."""
 
 CREATE_SHARDS_RETRY_S = 5.0
-"""The pause after a shard could not be written."""
+"""Delay before the next try after a shard could not be created."""
 
 SHARDS_CREATED_AT_ONCE_MAX = 16
-"""Shards written at a time: those of a job of 100,000 tasks take 15 s at two renewals a second."""
+"""Maximum number of shards to create per write or lease renewal.
+
+At two renewals per second, creating the shards for 100,000 tasks takes 15 s.
+"""
 
 BAD_BLOCKS_MAX = 64
-"""If a job ends with more blocks of bad records, their list is stored in a block."""
+"""Maximum number of bad-record blocks listed in a job's record. Longer lists go in a block."""
 
 
 class Fenced(ClusterError):
-    """Another master has taken over, as ``lease`` shows."""
+    """Another master has taken over the job. ``lease`` is the lease that the record now holds."""
 
     def __init__(self, job_id: str, lease: Lease) -> None:
         super().__init__(f"job {job_id} has another master: {lease.master}, epoch {lease.epoch}")
@@ -96,15 +102,18 @@ class Fenced(ClusterError):
 
 
 def call_limit_s(allowance_s: float) -> float:
-    """Return the time limit for a call about a record, on a node that gives each request so much
-    extra time. A call that is given up too early is repeated from its start, for ever."""
+    """Return the timeout for a record operation, given the node's extra time per request.
+
+    An operation that times out is retried from the start, so with too short a timeout it would
+    never complete.
+    """
     return WITHIN_S + REQUESTS_PER_CALL * allowance_s
 
 
 def with_journal_lock(
     method: Callable[Concatenate[Journal, P], Steps[T]],
 ) -> Callable[Concatenate[Journal, P], Steps[T]]:
-    """Decorate steps of a journal, so that one thread at a time runs them."""
+    """Decorate a journal method so that its steps run with the journal's lock held."""
 
     def steps(journal: Journal, /, *args: P.args, **kwargs: P.kwargs) -> Steps[T]:
         yield AcquireLock(journal.lock)
@@ -117,11 +126,11 @@ def with_journal_lock(
 
 
 class Journal:
-    """Reads and writes the records of one job, for one thread at a time.
+    """Reads and writes the records of one job. A lock serializes the operations.
 
     Args:
-        lease: chooses the length of the leases that are written.
-        allowance_s: how much extra time this node gives each request now.
+        lease: chooses the duration of the leases that are written.
+        allowance_s: returns the extra time that this node currently adds to each request's timeout.
     """
 
     def __init__(
@@ -132,24 +141,26 @@ class Journal:
         lease: JobLease,
         allowance_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        self.wrote_s = clock.now_s()  # when a record last accepted a write
-        self.renewed_s = self.wrote_s  # when the job's own record, with the lease, last did
+        self.wrote_s = clock.now_s()  # time of the last successful write to any record
+        self.renewed_s = self.wrote_s  # time of the last write to the job's own record
         self.lease = lease
-        self.lease_s = lease.length_s  # as last written
+        self.lease_s = lease.length_s  # the lease duration that was last written
         self.epoch = 0
         self.state = JobState()
-        self.stage = 0  # whose ledger is read and written
-        self.restarts = 0  # of the job, as ``jobs/stages.py`` describes them
-        self.had_gpus = False  # is stored with each write of the job's state
+        self.stage = 0  # the stage whose ledger is read and written
+        self.restarts = 0  # number of job restarts (see ``jobs/stages.py``)
+        # This flag is stored with every write of the job's state.
+        self.had_gpus = False
         self._clock = clock
         self._birth = birth
-        self._members = birth.members  # of the job's own record, at its last change
+        self._members = birth.members  # members of the job's record at its last change
         self._me = me
         self._allowance_s = allowance_s
         self.lock = threading.Lock()
-        self._is_in_stage = False  # otherwise the next shards are not known yet
+        # Between stages, the shards of the next stage are not known yet.
+        self._is_in_stage = False
         self._create_at_s = 0.0
-        self._uncreated: list[str] = []  # labels of shards that may not be written yet
+        self._uncreated: list[str] = []  # labels of shards that may not exist yet
 
     @property
     def job_id(self) -> str:
@@ -157,13 +168,15 @@ class Journal:
 
     @property
     def naming_epoch(self) -> int:
-        """The epoch in the names of attempts and of stages' ends, which a restart must not reuse.
-        No other master can have that epoch: only a node that is alone restarts jobs."""
+        """The epoch used in the names of attempts and stage summaries, unique to each restart.
+
+        It cannot collide with another master's epoch, because only a standalone node restarts jobs.
+        """
         return self.epoch + self.restarts
 
     @property
     def unwritten_on(self) -> Config:
-        """The first members of the shards that may not be written yet; empty if there are none."""
+        """The initial members of the shards that may not exist yet, or () if all shards exist."""
         has_unwritten = self._uncreated or (self.epoch and not self._is_in_stage)
         return self._shard_members if has_unwritten else ()
 
@@ -173,11 +186,11 @@ class Journal:
 
     @with_journal_lock
     def claim(self, seen_epoch: int) -> Steps[JobState]:
-        """Become the master after the one of ``seen_epoch``. Returns the state in the job's record.
+        """Take over from the master of ``seen_epoch``, and return the job's stored state.
 
         Raises:
-            Fenced: another node did.
-            Unreachable: no majority of the record's members answers.
+            Fenced: another node has taken over first.
+            Unreachable: a majority of the record's members does not respond.
         """
         take_over = take_over_lease(seen_epoch, self._me, self.lease.length_after_s)
         lease = yield from self._change("", take_over)
@@ -191,14 +204,18 @@ class Journal:
         return self.state
 
     def read_stage_ends(self) -> Steps[list[tuple[StageEnd, BlockRef]]]:
-        """Return the ends of the stages that are done, each with its block. Raises ClusterError."""
+        """Return the summary of each finished stage, with the block that holds it.
+
+        Raises:
+            ClusterError: a block cannot be fetched.
+        """
         ends = []
         for ref in self.state.stages:
             ends.append((StageEnd.decode((yield FetchBlock(ref))), ref))
         return ends
 
     def begin_stage(self, stage: int, splits: int, partitions: int) -> None:
-        """Use the shards of this stage from now on. All that it can need will be created soon."""
+        """Switch to the shards of a new stage, and schedule the creation of all of them."""
         self.stage = stage
         self._create_at_s = self._clock.now_s() + CREATE_SHARDS_AFTER_S
         self._uncreated = list(reversed([*shard_labels(splits, partitions, partitions)]))
@@ -206,7 +223,10 @@ class Journal:
 
     @with_journal_lock
     def read_ledger(self, splits: int, partitions: int) -> Steps[LedgerContents]:
-        """Seal the shards, and return what earlier masters committed. Raises as :meth:`claim`."""
+        """Seal the shards against earlier masters, and return what those masters committed.
+
+        Raises the same exceptions as :meth:`claim`.
+        """
         cuts = self.state.cuts
         maps: list[MapWin] = []
         finals: list[FinalWin] = []
@@ -227,7 +247,11 @@ class Journal:
 
     @with_journal_lock
     def write(self, batch: Commit) -> Steps[None]:
-        """Write a batch. Raises as :meth:`claim`, and Undecided; then repeat the call."""
+        """Write a batch of ledger changes.
+
+        Raises the same exceptions as :meth:`claim`, and Undecided, after which the call should be
+        retried.
+        """
         for label, shard in batch.shards:
             change = write_as_owner(self.epoch, self._me, shard.encode())
             self._check((yield from self._change(label, change)))
@@ -250,7 +274,10 @@ class Journal:
 
     @with_journal_lock
     def renew(self) -> Steps[JobState]:
-        """Renew the lease. Returns the record's state, in which other nodes can leave messages."""
+        """Renew the lease, and return the job's stored state.
+
+        Other nodes can leave messages in that state, such as a cancellation.
+        """
         yield from self._write_state(self.state)
         self.lease.note_renewal()
         yield from self._create_shards()
@@ -258,25 +285,27 @@ class Journal:
 
     @with_journal_lock
     def resign(self) -> Steps[None]:
-        """Let another node take over at once, and create the shards without further delay."""
+        """Release the lease so that another node can take over, and create pending shards now."""
         yield from self._change("", resign_lease(self.epoch, self._me), RESIGN_WITHIN_S)
         self._create_at_s = self._clock.now_s()
-        with contextlib.suppress(Fenced):  # the next master creates the rest
+        # If another master has already taken over, it creates the remaining shards.
+        with contextlib.suppress(Fenced):
             yield from self._create_shards(RESIGN_WITHIN_S)
 
     def find_silent_members(self) -> Steps[tuple[Address, ...]]:
-        """Return the members of the job's record that do not answer now."""
+        """Return the members of the job's record that are currently not responding."""
         addresses: tuple[Address, ...] = yield FindSilentMembers(self._birth.record())
         return addresses
 
     def _create_shards(self, within_s: float | None = None) -> Steps[None]:
-        """Write some of the shards that were never written, if that is due.
+        """Create the next few shards that were never written, if it is time to do so.
 
-        If one cannot be written, the job goes on: it may never be needed.
+        A failure does not stop the job, because the shard may never be needed.
         """
         if self._clock.now_s() < self._create_at_s:
             return
-        uncreated = self._uncreated  # the next stage can begin meanwhile
+        # Hold on to this list, because the next stage may replace the attribute in the meantime.
+        uncreated = self._uncreated
         for label in uncreated[: -SHARDS_CREATED_AT_ONCE_MAX - 1 : -1]:
             try:
                 lease = yield from self._change(label, seal_record(self.epoch, self._me), within_s)
@@ -296,7 +325,9 @@ class Journal:
         self._uncreated = []
         stages = (*self.state.stages[: self.stage - 1], ref)
         members: Config = ()
-        while members != self._members:  # a write can show that the job's record has moved
+        # A write can reveal that the job's record has moved to other members, so repeat it until
+        # the stored members are current.
+        while members != self._members:
             members = self._members
             yield from self._write_state(JobState(stages=stages, shard_members=members))
 
@@ -312,8 +343,7 @@ class Journal:
         self.state = JobState.decode(lease.payload)
 
     def _store_parts(self, ending: JobEnd) -> Steps[JobEnd]:
-        """Return the ending, with its parts moved to a block if there are many, and likewise
-        the list of its blocks with bad records."""
+        """Return the job's final state, with long lists of parts or bad records moved to blocks."""
         if len(blocks := ending.tally.bad_blocks) > BAD_BLOCKS_MAX:
             name = names.bad_record_list(self.job_id, self.epoch)
             listed: BlockRef = yield StoreBlock(name, msgspec.msgpack.encode(blocks))
@@ -338,7 +368,7 @@ class Journal:
         return Lease.decode(settled.state.value)
 
     def _record(self, label: str) -> Record:
-        """Return a shard of the current stage, or for "" the job's own record."""
+        """Return the current stage's shard with this label, or the job's own record for ""."""
         if not (label and self.stage):
             return self._birth.record(label)
         record = self._birth.record(f"stage/{self.stage}/{label}")

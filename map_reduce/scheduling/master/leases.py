@@ -1,17 +1,17 @@
-"""Chooses the length of the leases that a node's masters write.
+"""Chooses the duration of the leases that a node's masters write.
 
-Each renewal is a write to a record: two messages to each of its members. A master
-renews its lease three times within its length. If a hundred masters did that with short leases, the
-ring would do nothing else; renewals would come late, watchers would take over the jobs, and that is
-even more work. So all masters of a node together renew ``RENEWALS_PER_S_MAX`` leases a second. With
-many masters, leases are longer; the record contains the length, and watchers read it there. Leases
-are also longer if the node runs late.
+Each renewal is a write to a record, which costs two messages to each of its members, and a master
+renews three times per lease. If a hundred masters did that with short leases, the ring would do
+nothing else. Renewals would be late, and watchers would take over the jobs, which adds even more
+load. So all masters of a node together make at most ``RENEWALS_PER_S_MAX`` renewals per second, and
+leases get longer as the number of masters grows. The duration is stored in the record, where
+watchers read it. Leases are also longer if the node is lagging.
 
-A node does not notice every kind of overload, and each needless takeover adds to it. So the lease
-of one job is also *stretched* if its writes are slow, and each takeover doubles it.
+A node cannot detect every kind of overload, and each needless takeover makes it worse. So the lease
+of an individual job is also *stretched* if its writes are slow, and each takeover doubles it.
 
-If a master's process has ended, its address refuses connections. Other nodes notice that at once,
-whatever the lease.
+If a master's process has exited, its address refuses connections. Other nodes detect that
+immediately, regardless of the lease.
 """
 
 from __future__ import annotations
@@ -28,18 +28,19 @@ from map_reduce.messages.timeouts import (
 )
 
 WRITES_PER_LEASE = 4
-"""A lease lasts at least as long as this many of its master's slow writes."""
+"""Minimum duration of a lease, as a multiple of the time that one of its writes takes."""
 
 STRETCH_KEPT = 0.9
-"""The share of its stretch that a lease keeps at each renewal."""
+"""Factor by which a stretched lease shrinks at each renewal."""
 
 
 class LeasePolicy:
-    """Computes the length of a node's leases. Safe to use from many threads.
+    """Computes the duration of a node's leases. Thread-safe.
 
     Args:
-        lease_s: the length if the node has few masters and is on time.
-        allowance_s: how much time this node adds for others now, since it runs late itself.
+        lease_s: the duration if the node has few masters and is not lagging.
+        allowance_s: returns the extra time that this node currently adds to timeouts because it is
+            lagging.
     """
 
     def __init__(self, lease_s: float, allowance_s: Callable[[], float] = lambda: 0.0) -> None:
@@ -51,7 +52,7 @@ class LeasePolicy:
 
     @contextmanager
     def counting_master(self) -> Iterator[None]:
-        """Count one more master during the ``with`` block."""
+        """Count one more active master for the duration of the ``with`` block."""
         with self._lock:
             self._masters += 1
         try:
@@ -68,27 +69,31 @@ class LeasePolicy:
 
 
 class JobLease:
-    """Computes the length of one master's lease: the node's, or longer if the job needs that."""
+    """Computes one job's lease duration: the node's default, stretched if the job needs more."""
 
     def __init__(self, policy: LeasePolicy) -> None:
         self._policy = policy
         self._stretched_s = 0.0
-        self._needed_s = 0.0  # by the last write
+        self._needed_s = 0.0  # the lease duration that the last write called for
 
     @property
     def length_s(self) -> float:
         return max(self._policy.lease_s, self._stretched_s)
 
     def length_after_s(self, previous_s: float) -> float:
-        """The length for a takeover from a master whose lease had this length."""
+        """Return the lease duration for taking over from a master with a lease of
+        ``previous_s``."""
         return max(self.length_s, min(2 * previous_s, self._policy.stretched_s_max))
 
     def note_claim(self, written_s: float) -> None:
-        """Note the length with which this master has taken the job over."""
+        """Record the lease duration with which this master took over the job."""
         self._stretched_s = max(self._stretched_s, written_s)
 
     def note_write(self, took_s: float) -> None:
-        """Note how long a write has taken. It at most doubles the lease: it can be a rare pause."""
+        """Stretch the lease according to the duration of a write.
+
+        One write can at most double the lease, because the delay may be a rare pause.
+        """
         self._needed_s = min(WRITES_PER_LEASE * took_s, self.length_after_s(self.length_s))
         self._stretched_s = max(self._stretched_s, self._needed_s)
 
@@ -96,5 +101,5 @@ class JobLease:
         self._stretched_s = max(STRETCH_KEPT * self._stretched_s, self._needed_s)
 
     def note_predecessor_gone(self) -> None:
-        """Note that the takeover was needed, so it was no sign of overload."""
+        """Undo the stretch from the takeover: the previous master was dead, not overloaded."""
         self._stretched_s = self._needed_s

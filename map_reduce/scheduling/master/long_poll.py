@@ -1,19 +1,21 @@
-"""Holds the request of a waiting client until the state of its job changes.
+"""Holds a client's request until the state of its job changes (long polling).
 
-A client that waits for a job's end, its start, or the verdict on its functions sends one *long
-request*, which is answered when there is news. Handlers never wait. Instead, the transport waits,
-in the thread that serves this client's connection alone. So a held request costs a thread, a
-descriptor, and a heartbeat each second. Therefore:
+A client that waits for a job to start or finish, or for the result of a function check, sends one
+request, and the node responds when there is an update. Handlers never block. Instead the transport
+waits, in the thread that is dedicated to the client's connection. A held request thus costs a
+thread, a file descriptor, and one heartbeat per second. Therefore:
 
-- At most ``holds_max`` requests are held at a time, besides all other connections of the node. Any
-  further request is answered at once, and the client asks again after a pause.
-- No request is held for longer than ``HOLD_S_MAX``, except those by which a script attends its
-  loop, its uploads or a cached job: a script that is stopped cannot repeat them.
-- A closing node answers all of them, and holds no more.
+- At most ``holds_max`` requests are held concurrently, in addition to the node's other connections.
+  Any further request gets an immediate response, and the client polls again after a delay.
+- No request is held for longer than ``HOLD_S_MAX``. The exceptions are the keep-alive requests for
+  a script's loop, uploads or cached job, because a suspended script cannot repeat them.
+- A node that is shutting down responds to all held requests, and holds no new ones.
 
-    listen for changes ──▶ is there news already? ── yes ─▶ answer
-                                 │ no
-                           wait: news, time over, closing, or the asker has gone
+::
+
+    subscribe to changes ──▶ is there an update already? ── yes ─▶ respond
+                                   │ no
+                             wait for an update, the timeout, shutdown or a disconnect
 """
 
 from __future__ import annotations
@@ -37,13 +39,14 @@ from map_reduce.scheduling.master.change_notifier import ChangeListeners
 from map_reduce.system.files import open_files_max
 
 HOLDS_MAX = 1000
+"""Maximum number of requests that a node holds concurrently."""
 
 DESCRIPTORS_PER_POLL = 4
-"""The process can hold one request for this many files that it can open."""
+"""Number of file descriptors that the process's limit must provide for each held request."""
 
 
 def holds_max() -> int:
-    """How many requests this process can hold at a time."""
+    """Return the maximum number of requests that this process can hold concurrently."""
     descriptors = open_files_max()
     if descriptors is None:
         return HOLDS_MAX
@@ -51,12 +54,15 @@ def holds_max() -> int:
 
 
 class LongPolls:
-    """The held requests of a node. Safe to use from many threads.
+    """The long-poll requests that a node is holding. Thread-safe.
 
     Args:
-        changes: reports the starts and ends of jobs here, and verdicts, after they are stored.
-        job_has_news, has_verdict, loop_has_events: whether the answer to such a request is ready.
-        is_building: whether the node works on the :class:`BuildBlocks` with this name.
+        changes: signals that a job has started or finished, or that a check has a verdict. It does
+            so after the change is stored.
+        job_has_news, has_verdict, loop_has_events: return whether the response to the corresponding
+            request is ready.
+        is_building: returns whether the node is still working on the :class:`BuildBlocks` request
+            with a given name.
     """
 
     def __init__(
@@ -80,7 +86,10 @@ class LongPolls:
         self._closed = False
 
     def to_hold(self, request: Request) -> LongPoll | None:
-        """Hold a request if it can wait for news; see the port ``ToHold``."""
+        """Hold a request that can wait for an update, or return None to respond immediately.
+
+        This implements the transport's ``ToHold`` interface.
+        """
         body = request.body
         if isinstance(body, GetJob):
             return self._hold(body.job_id, body.hold_s, partial(self._job_has_news, body))
@@ -100,7 +109,7 @@ class LongPolls:
         return None
 
     def is_held(self, name: str) -> bool:
-        """Whether a request waits for a change of this name."""
+        """Return whether a held request is waiting for a change to ``name``."""
         with self._lock:
             return any(poll.name == name for poll in self._open)
 
@@ -128,7 +137,7 @@ class LongPolls:
         return None if news else poll
 
     def close(self) -> None:
-        """Answer all held requests, and hold no more."""
+        """Respond to all held requests, and stop holding new ones."""
         with self._lock:
             self._closed = True
             holds = list(self._open)
@@ -141,7 +150,7 @@ class LongPolls:
 
 
 class LongPoll:
-    """The ``Hold`` port: each change of ``name`` is news."""
+    """A held request that wakes up when ``name`` changes. Implements the ``Hold`` interface."""
 
     def __init__(
         self, changes: ChangeListeners, name: str, hold_s: float, ended: Callable[[LongPoll], None]
@@ -157,25 +166,27 @@ class LongPoll:
         changes.listen(name, self.note)
 
     def note(self) -> None:
-        """Note that there is news."""
+        """Mark the response as ready, and wake the transport."""
         with self._lock:
             if self._wake is not None and not self._news:
                 self._wake()
             self._news = True
 
     def wake_by(self, wake: Callable[[], object]) -> None:
-        """Set the function that wakes the transport; see the port."""
+        """Set the callback that wakes the transport, and call it if the response is ready."""
         with self._lock:
             self._wake = wake
             if self._news:
                 wake()
 
     def end(self) -> None:
-        """End the hold; see the port."""
+        """Stop holding the request, and unsubscribe from changes. This is idempotent."""
         with self._lock:
             self._wake = None
             over = self._over
             self._over = True
-        if not over:  # without this lock: the lock of the changes must be taken first
+        # Unsubscribe outside this object's lock, because the listeners' lock must be acquired
+        # first.
+        if not over:
             self._changes.leave(self.name, self.note)
             self._ended(self)

@@ -1,4 +1,4 @@
-"""Finds the current master of a job by asking the nodes at the job's place on the ring."""
+"""Finds a job's current master by querying the nodes at the job's position on the ring."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from map_reduce.messages.identifiers import identifier_of
 from map_reduce.scheduling.effects import Steps
 
 NO_PARTS = 1 << 40
-"""Given as the first part to fetch, it asks for no part of the result."""
+"""A value for ``GetJob.first_part`` that is so large that no result parts are returned."""
 
 
 def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]:
-    """Ask for the latest master of a job. Returns None if no node knows the job."""
+    """Query the job's replica group, and return the status with the highest epoch.
+
+    Return ``JobOver`` if the job has finished, and None if no node reports its status.
+    """
     latest: JobStatus | None = None
     question = GetJob(job_id, NO_PARTS)
     kinds = (JobStatus, Busy, NoJob)

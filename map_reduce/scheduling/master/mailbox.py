@@ -1,7 +1,7 @@
 """Queues the events of one job, and lets one thread at a time handle them.
 
-A job without events has no thread. So each call that adds work returns whether its caller has to
-provide a thread, and that thread gives the mailbox up when it finds no more work.
+A job without events has no thread. Each call that adds work therefore returns whether the caller
+must provide a thread. That thread releases the mailbox when it runs out of work.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ T = TypeVar("T")
 
 
 class MailboxFull(Exception):
-    """The mailbox has no room for another event."""
+    """The mailbox has reached its maximum number of queued events."""
 
 
 class Mailbox(Generic[T]):
-    """The waiting events of one job. Safe to use from many threads.
+    """The queue of one job's pending events. Thread-safe.
 
-    A new mailbox is in use, so that events wait until its owner has started.
+    A new mailbox is marked as in use, so events stay queued until its owner has started.
 
     Args:
-        tick: the event that stands for the passing of time.
-        events_max: how many events can wait.
+        tick: the event that represents a timer tick.
+        events_max: the maximum number of queued events.
     """
 
     def __init__(self, tick: T, events_max: int) -> None:
@@ -41,10 +41,10 @@ class Mailbox(Generic[T]):
             return len(self._queue)
 
     def put(self, event: T, *, force: bool = False) -> bool:
-        """Queue an event. Returns whether the caller must start a thread to handle it.
+        """Queue an event, and return whether the caller must provide a thread to handle it.
 
         Raises:
-            MailboxFull: too many events wait, and ``force`` is not set.
+            MailboxFull: the queue is full, and ``force`` is not set.
         """
         with self._lock:
             if len(self._queue) >= self._events_max and not force:
@@ -53,13 +53,17 @@ class Mailbox(Generic[T]):
             return self._acquire()
 
     def put_tick(self) -> bool:
-        """Put a tick before all events, unless one waits already. Returns as :meth:`put`."""
+        """Queue a tick ahead of all other events, unless a tick is already pending.
+
+        Return whether the caller must provide a thread to handle it.
+        """
         with self._lock:
             self._has_tick = True
             return self._acquire()
 
     def take(self) -> T | None:
-        """Remove the next event. If there is none, return None and release the mailbox."""
+        """Remove and return the next event. If there is none, release the mailbox and return
+        None."""
         with self._lock:
             if self._is_closed or not (self._queue or self._has_tick):
                 self._is_in_use = False
@@ -69,13 +73,13 @@ class Mailbox(Generic[T]):
             return self._tick if is_tick else self._queue.popleft()
 
     def close(self) -> None:
-        """Drop the waiting events. Later ones are never handled."""
+        """Discard the queued events. Events that are added later are never handled."""
         with self._lock:
             self._is_closed = True
             self._queue.clear()
 
     def _acquire(self) -> bool:
-        """Mark the mailbox as in use. Returns whether it was free. Call with the lock held."""
+        """Mark the mailbox as in use, and return whether it was free. Call with the lock held."""
         if self._is_in_use or self._is_closed:
             return False
         self._is_in_use = True

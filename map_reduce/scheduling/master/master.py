@@ -1,31 +1,31 @@
 """Runs the master of one job.
 
-The master passes events to the job's scheduler and carries out its decisions. Only the scheduler
-(``jobs/scheduler.py``) decides. The events come from the node's handlers, from the answers to
-orders, from the directory of nodes, from the journal when a batch is written, and from the clock.
+The master passes events to the job's scheduler (``jobs/scheduler.py``), which makes all decisions,
+and executes these decisions. Events come from the node's request handlers, from responses to
+orders, from the node directory, from the journal when a batch has been written, and from the clock.
 They wait in the job's queue (``mailbox.py``).
 
     claim the epoch ──▶ the first master? ── no ─▶ read the ledger, ask all nodes what they run
           │                   │ yes                     │
-       another node's         ▼                         ▼
+      already taken           ▼                         ▼
           │             NodesKnown ──▶ the queue ◀── TakenOver
           ▼                              │ │
-        Fenced ◀── a write is refused ───┘ └──▶ the end is written: notify all nodes
+        Fenced ◀── a write is rejected ──┘ └──▶ the final state is written: notify all nodes
 
-A pipeline has one scheduler for each stage (``jobs/stages.py``). When the end of a stage is
-written, the master goes on with the scheduler of the next one. If the job has a cache, another
-thread stores the stage there first (``stage_completion.py``). Questions about the job are answered
-from the master's state (``state.py``).
+A pipeline has one scheduler per stage (``jobs/stages.py``). Once a stage's summary is written, the
+master continues with the next stage's scheduler. If the job has a cache, another thread first
+stores the stage there (``stage_completion.py``). Status requests are served from the master's state
+(``state.py``).
 
-The node's masters share a pool of threads. One thread at a time handles a job's events, in order; a
-job without events has no thread. On a node that is alone (``MasterContext.alone``), the thread that
-brings an event also handles it. So a small job needs no second thread, which would have to wait for
-the interpreter's lock each time, and the user's script can hold that lock for seconds. Slow work is
-written as steps (``scheduling/effects.py``), so the simulator of jobs can run this master too.
+The node's masters share a thread pool. One thread at a time handles a job's events, in order, and a
+job without events has no thread. On a standalone node (``MasterContext.alone``), the thread that
+delivers an event also handles it. A small job thus needs no second thread, which would have to wait
+for the GIL each time; the user's script can hold the GIL for seconds. Slow work is written as steps
+(``scheduling/effects.py``), so that the job simulator can run this master too.
 
-This thread never waits for a record, so a slow ledger delays no decision. Other threads write the
-batches, one at a time, and retry while the record's members cannot be reached. The lease is not
-renewed meanwhile, so a node that can reach the members can take over.
+Event handling never waits for a record, so a slow ledger does not delay decisions. Other threads
+write the batches, one at a time, and retry while the record's members are unreachable. The lease is
+not renewed during that time, so a node that can reach the members can take over.
 """
 
 from __future__ import annotations
@@ -106,38 +106,38 @@ log = logging.getLogger("map_reduce.jobs.master.master")
 T = TypeVar("T")
 
 EVENTS_MAX = 100_000
+"""Maximum number of events in a job's queue."""
 
 EVENTS_PER_RUN_MAX = 32
-"""The master handles up to this many waiting events before it sends the resulting orders and
-yields the thread to other jobs."""
+"""Maximum number of events that a master handles before it sends orders and yields its thread."""
 
 END_S_MAX = 2.0
-"""Closing a master waits at most this long for the event that it is handling."""
+"""Maximum time that closing a master waits for the current event to be handled."""
 
 RETRY_S = 0.25
-"""The pause between two tries to become master while the record's members can't be reached."""
+"""Delay between tries to become master while the record's members are unreachable."""
 
 
 def reported_job_id(report: AttemptReport | AttemptsRunning) -> str:
-    """The id of the job that a node's report is about."""
+    """Return the id of the job that a node's report refers to."""
     if isinstance(report, AttemptEnded | GivenBack | PiecesMade):
         return report.attempt.job_id
     return report.job_id
 
 
 class _Superseded:
-    """Put in the queue when a write was refused."""
+    """Queue event: a write was rejected, because another master has taken over."""
 
     def __init__(self, lease: Lease) -> None:
         self.lease = lease
 
 
 class _Shutdown:
-    """Put in the queue to end the master."""
+    """Queue event that stops the master."""
 
 
 class _StageStored(NamedTuple):
-    """Put in the queue when the cache has a stage, or cannot have it."""
+    """Queue event: a stage has been stored in the cache, or storing it has failed."""
 
     end: StageEnd
 
@@ -146,11 +146,11 @@ _Mail = Event | _Superseded | _Shutdown | _StageStored
 
 
 class JobMaster:
-    """The master of one job: handles its events in order.
+    """The master of one job, which handles the job's events in order.
 
     Args:
-        seen: the previous master's lease, with epoch 0 if there was none.
-        on_leave: called when this node is not the job's master, or no longer is.
+        seen: the previous master's lease. Its epoch is 0 if the job has had no master.
+        on_leave: called when this node fails to become the job's master, or stops being it.
     """
 
     def __init__(
@@ -165,17 +165,18 @@ class JobMaster:
         self.spec_ref = spec
         self.state = MasterState(context, job_id, spec, is_takeover=seen.epoch > 0)
         self.ended_s: float | None = None
-        self.result_ttl_s = 0.0  # 0: the node's setting
+        self.result_ttl_s = 0.0  # 0 means the node's default
         self._context = context
         self._seen_epoch = seen.epoch
         self._seen_master = seen.master
         self._on_leave = on_leave
         self._mailbox: Mailbox[_Mail] = Mailbox(Tick(), EVENTS_MAX)
         self._stopped = threading.Event()
-        self._thread_id = 0  # the thread that handles an event
-        self._orders: Orders | None = None  # once this node is the master
-        self._search: RestoredWorkSearch | None = None  # the same
-        self._ender: StageEnder | None = None  # once the specification is read
+        self._thread_id = 0  # the thread that is handling an event, or 0
+        # These three are set while this node becomes the master.
+        self._orders: Orders | None = None
+        self._search: RestoredWorkSearch | None = None
+        self._ender: StageEnder | None = None
         self._cleanup = ExitStack()
         self._closing = threading.Event()
         self._lock = self.state.lock
@@ -183,11 +184,11 @@ class JobMaster:
         self._writing = False
         self._pending_batch: Commit | None = None
         self._cancel = ""
-        self._is_waiting = False  # for its record
+        self._is_waiting = False  # whether the job's record is unreachable
         self._end_notice: EndJob | None = None
 
     def put(self, event: _Mail) -> bool:
-        """Queue an event. Returns False if the queue is full."""
+        """Queue an event. Return False if the queue is full."""
         try:
             needs_thread = self._mailbox.put(event)
         except MailboxFull:
@@ -198,7 +199,7 @@ class JobMaster:
         return True
 
     def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
-        """Accept a node's report about its attempts."""
+        """Queue a node's report about its attempts, and return the response."""
         if self.ended_s is not None:
             return JobOver(self.job_id)
         if not self.is_claimed:
@@ -206,18 +207,18 @@ class JobMaster:
         return Done() if self.put(report) else Busy()
 
     def _put_and_work(self, event: _Mail) -> Steps[None]:
-        """Queue an event, and handle it in this thread unless another one is at work."""
+        """Queue an event, and handle it in this thread unless another thread is active."""
         if self._mailbox.put(event, force=True):
             yield from self._work()
 
     def tick(self) -> Steps[None]:
-        """Handle a tick before all waiting events."""
+        """Handle a timer tick ahead of all queued events."""
         if self._mailbox.put_tick():
             yield from self._work()
 
     @property
     def current_epoch(self) -> int:
-        """The epoch in which this node is or becomes the master; ``CUT_OFF`` if it cannot write."""
+        """The epoch that this master holds or is claiming, or ``CUT_OFF`` if it cannot write."""
         with self._lock:
             journal = self.state.journal
             alive_s = self._started_s if journal is None else journal.wrote_s
@@ -228,19 +229,19 @@ class JobMaster:
 
     @property
     def is_claimed(self) -> bool:
-        """Whether this is or was the master. Until then, nodes' reports are not meant for it."""
+        """Whether this node has claimed the job. Until it has, it rejects reports from nodes."""
         with self._lock:
             return self.state.journal is not None and self.state.journal.epoch > 0
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the job waits for nodes without which its record cannot be written."""
+        """Whether the job is blocked because too many members of its record are unreachable."""
         with self._lock:
             return bool(self.state.waiting_for)
 
     @property
     def final_phase(self) -> str:
-        """The phase in which the job has ended, or "" while it runs."""
+        """The phase in which the job finished, or "" while it is running."""
         with self._lock:
             return "" if self.state.ending is None else self.state.ending.progress.phase
 
@@ -249,20 +250,20 @@ class JobMaster:
         return self.state.scheduler is not None
 
     def status(self, message: GetJob) -> JobStatus | Busy:
-        """Answer a client's request for the job's progress and results."""
+        """Handle a client's request for the job's progress and results."""
         return self.state.status(message)
 
     def tasks(self, message: GetTasks) -> Message:
-        """Answer a client's request for the states of the job's tasks."""
+        """Handle a client's request for the states of the job's tasks."""
         return self.state.tasks()
 
     def drop(self) -> None:
-        """End the master soon, because the job is no longer wanted."""
+        """Stop the master without waiting for it, because the job is no longer needed."""
         self._closing.set()
         self.put(_Shutdown())
 
     def close(self) -> None:
-        """End the master. If the job has not ended, another node can take it over at once."""
+        """Stop the master. If the job is unfinished, resign so that another node can take over."""
         self._closing.set()
         self.put(_Shutdown())
         if self._thread_id != threading.get_ident() and not self._stopped.wait(END_S_MAX):
@@ -278,13 +279,15 @@ class JobMaster:
                 log.info("job %s could not be handed over: %s", self.job_id, error)
 
     def begin(self) -> None:
-        """Try to become the master. Called once."""
+        """Try to become the job's master. Call this only once."""
         self._cleanup.enter_context(self._context.leases.counting_master())
         self._context.run(ThreadGroup.MASTERS, self._work())
 
     def _work(self) -> Steps[None]:
-        """Handle events until none are left or the job has ended. Yield the thread to other jobs
-        after ``EVENTS_PER_RUN_MAX`` events."""
+        """Handle events until the queue is empty or the job has finished.
+
+        After ``EVENTS_PER_RUN_MAX`` events, yield the thread to other jobs.
+        """
         self._thread_id = threading.get_ident()
         lease: Lease | None = None
         try:
@@ -311,7 +314,8 @@ class JobMaster:
                 )
         except MapReduceError as error:
             log.warning("job %s: its master on this node gave up: %s", self.job_id, error)
-        except Exception as error:  # a defect in this library, which the next master would hit too
+        except Exception as error:
+            # This is a bug in the library, which the next master would hit too, so fail the job.
             log.exception("job %s: unexpected error in its master", self.job_id)
             yield from self._fail(f"its master failed: {type(error).__name__}: {error}")
         self._mailbox.close()
@@ -322,7 +326,7 @@ class JobMaster:
         self._thread_id = 0
 
     def _next_event(self) -> _Mail | None:
-        """Take the next event. After None, another thread can be at work at once."""
+        """Return the next event, or None, in which case another thread may start immediately."""
         self._thread_id = 0
         event = self._mailbox.take()
         if event is not None:
@@ -330,7 +334,7 @@ class JobMaster:
         return event
 
     def _become_master(self) -> Steps[bool]:
-        """Claim the job. Returns whether this is the master now and the job goes on."""
+        """Claim the job. Return whether this node is now the master of a running job."""
         context = self._context
         spec = yield from read_specification(self.spec_ref)
         birth = Birth.decode(spec.birth, self.job_id)
@@ -366,7 +370,8 @@ class JobMaster:
         try:
             check_partition_count(len(spec.splits), spec.partitions)
         except ProtocolError as error:
-            yield from self._fail(str(error))  # otherwise one node after another would try
+            # Fail the job, or every other node would take it over and hit the same error.
+            yield from self._fail(str(error))
             return False
         journal.begin_stage(stage.number, len(spec.splits), spec.partitions)
         first: Event = NodesKnown(context.nodes())
@@ -390,7 +395,8 @@ class JobMaster:
         self._search = RestoredWorkSearch(self.job_id, first, self.put)
         self._start_stage(first)
         self._orders.flush()
-        context.changes.note(self.job_id)  # last, since clients wake up and want the processor
+        # Notify clients last, because they compete for the CPU as soon as they wake up.
+        context.changes.note(self.job_id)
         return self.ended_s is None
 
     def _create_scheduler(self, spec: JobSpec, stage: StageTasks, elapsed_s: float) -> JobScheduler:
@@ -409,15 +415,16 @@ class JobMaster:
         )
 
     def _start_stage(self, first: Event) -> None:
-        """Hand a new scheduler its first event."""
+        """Pass the first event to a new stage's scheduler."""
         assert self._ender is not None
         self._ender.delete_obsolete_data()
         self._handle(first)
-        if self._cancel:  # give out no task of a job that will be cancelled
+        # Cancel right away, so that no tasks of a cancelled job are assigned.
+        if self._cancel:
             self._handle(Cancel(self._cancel))
 
     def _finish_stage(self, ender: StageEnder, end: StageEnd) -> None:
-        """Go on after the end of a stage was written: at once, or when the cache has the stage."""
+        """Advance past a finished stage, after storing it in the cache if it is cacheable."""
 
         def store(stage: EndedStage) -> Steps[None]:
             ender.store(stage)
@@ -432,7 +439,7 @@ class JobMaster:
         return not (self._cancel or self._closing.is_set() or self._stopped.is_set())
 
     def _advance_stage(self, end: StageEnd) -> None:
-        """Go on to the next stage, after the end of the current one was written."""
+        """Start the next stage. The current stage's summary must already be written."""
         stages = self.state.stages
         journal = self.state.journal
         assert stages is not None
@@ -445,7 +452,7 @@ class JobMaster:
         self._start_stage(NodesKnown(self._context.nodes()))
 
     def _restart(self, stages: StageSequence, ending: JobEnd) -> None:
-        """Go back to the job's checkpoint, instead of writing the current stage's failure."""
+        """Restart the job from its checkpoint, instead of recording the current stage's failure."""
         journal = self.state.journal
         assert journal is not None
         with self._lock:
@@ -467,7 +474,7 @@ class JobMaster:
         self.state.scheduler = self._create_scheduler(spec, stage, elapsed_s)
 
     def _fail(self, problem: str) -> Steps[None]:
-        """End the job for a reason that the scheduler does not know."""
+        """Fail the job because of an error that occurred outside the scheduler."""
         failure = Failure("JobLostError", f"job {self.job_id}: {problem}")
         with self._lock:
             journal = self.state.journal
@@ -504,24 +511,25 @@ class JobMaster:
             self.announce_end()
 
     def announce_end(self) -> None:
-        """Announce the job's end to all nodes, unless that was done already.
+        """Notify all nodes that the job has finished, unless they have already been notified.
 
-        If the results come with the job's end, this waits for a moment: usually the client releases
-        the job at once, and then one message to each node is enough. Larger results take time and
-        memory to fetch, so the job's worker processes should not stay meanwhile.
+        If the results are stored inline in the job's final state, the master delays this call
+        briefly. The client usually releases such a job immediately, and then one message per node
+        is enough. Larger results take time and memory to fetch, so the job's workers should not
+        stay alive in the meantime.
         """
         if (message := self.take_end_notice()) is not None:
             self._context.broadcast(message)
 
     def take_end_notice(self) -> EndJob | None:
-        """Return the message about the end if it was not sent yet. The caller sends it."""
+        """Remove and return the unsent ``EndJob`` message, if any. The caller must send it."""
         with self._lock:
             message = self._end_notice
             self._end_notice = None
         return message
 
     def _add_to_history(self) -> bytes:
-        """Add the job to the history, as its record describes it to all nodes."""
+        """Add the job's stored final state to the history, and return the encoded entry."""
         journal = self.state.journal
         if journal is None or journal.state.ending is None:
             return b""
@@ -531,7 +539,10 @@ class JobMaster:
         )
 
     def _with_retries(self, call: Callable[[], Steps[T]]) -> Steps[T | None]:
-        """Retry the steps until the records' members can be reached; None if this node closes."""
+        """Retry an operation until the record's members are reachable, and return its result.
+
+        Return None if the master is closed first.
+        """
         while not self._closing.is_set():
             try:
                 result = yield from call()
@@ -547,7 +558,7 @@ class JobMaster:
         return None
 
     def _wait_for_record(self, error: ClusterError) -> Steps[None]:
-        """Note which nodes are silent. Only the first of several failures is logged."""
+        """Find out which members of the record are unresponsive. Log only the first failure."""
         assert self.state.journal is not None
         if not self._is_waiting:
             log.info("job %s waits for its record: %s", self.job_id, error)
@@ -556,7 +567,7 @@ class JobMaster:
             self._is_waiting, self.state.waiting_for = True, silent
 
     def _dispatch(self, event: _Mail, is_last: bool) -> bool:
-        """Handle an event from the mailbox. Returns whether the job goes on.
+        """Handle an event from the mailbox, and return whether the master should keep running.
 
         Args:
             is_last: whether this is the last event before the orders are sent.
@@ -565,7 +576,8 @@ class JobMaster:
         if isinstance(event, Tick):
             event = Cancel(self._cancel) if self._cancel else event
             self._schedule_write()
-        if isinstance(event, Cancel):  # between two stages, no scheduler would keep it
+        # Remember the cancellation here, because between two stages no scheduler would retain it.
+        if isinstance(event, Cancel):
             self._cancel = event.reason
         if isinstance(event, _Shutdown):
             return False
@@ -582,7 +594,7 @@ class JobMaster:
         return self.ended_s is None
 
     def _ask_new_nodes(self, event: NodesKnown | Tick) -> None:
-        """Ask nodes that have joined for map outputs from before a restart."""
+        """Query newly joined nodes for map outputs that they kept from before a restart."""
         assert self._search is not None
         assert self.state.journal is not None
         if isinstance(event, NodesKnown):
@@ -602,13 +614,15 @@ class JobMaster:
             effects = scheduler.handle(event, self._context.clock.now_s())
             has_first_gpus = scheduler.had_gpus and not journal.had_gpus
             journal.had_gpus = scheduler.had_gpus
-            for effect in effects:  # under one lock, so status never shows half an end
+            # Set the final state under the same lock, so that no status shows a half-finished job.
+            for effect in effects:
                 if isinstance(effect, Finish):
                     self.state.ending = self._ender.job_end
         if log.isEnabledFor(logging.DEBUG):
             decisions = "; ".join(map(_describe, effects)) or "nothing"
             log.debug("job %s: %s, so: %s", self.job_id, _describe(event), decisions)
-        # The next master must know of the GPU node, even if this one dies before its next renewal.
+        # Record the first GPU node now, so that the next master knows about it even if this master
+        # dies before it renews its lease.
         if has_first_gpus:
             self._schedule_write()
         for effect in effects:
@@ -652,16 +666,16 @@ class JobMaster:
 
     @property
     def _may_be_superseded(self) -> bool:
-        """Whether another master may be handing out the limits for calls, unknown to this one."""
+        """Whether another master might have taken over unnoticed, and be issuing call quotas."""
         return (
             math.isfinite(self._context.limits.allowance_lease_s) and self.current_epoch == CUT_OFF
         )
 
     def _schedule_write(self) -> None:
-        """Renew the lease if that is due; otherwise write the waiting batch.
+        """Renew the lease if it is due, and otherwise write the pending batch.
 
-        The lease comes first, because a large job always has a batch to write. Each write of the
-        job's record also reads what other nodes have left there, such as a cancellation.
+        The lease has priority, because a large job always has a pending batch. Each write of the
+        job's record also reads what other nodes have stored there, such as a cancellation.
         """
         with self._lock:
             journal = self.state.journal
@@ -684,13 +698,16 @@ class JobMaster:
             self._cancel = journal.state.cancel or self._cancel
         except Fenced as fenced:
             self.put(_Superseded(fenced.lease))
-            return  # nothing is written any more
+            # ``_writing`` stays set, so this master never writes again.
+            return
         except ClusterError as error:
             yield from self._wait_for_record(error)
             with self._lock:
                 self._writing = False
-            return  # the next tick tries again
-        except Exception as error:  # a defect here; without an end, the job could not be cancelled
+            # The next tick retries the write.
+            return
+        except Exception as error:
+            # This is a bug in the library. Fail the job, or it could not even be cancelled.
             log.exception("job %s: the state of its master cannot be encoded", self.job_id)
             yield from self._fail(
                 f"its master cannot write its state: {type(error).__name__}: {error}"

@@ -1,7 +1,8 @@
-"""Keeps the list of nodes that can be given work.
+"""Maintains the list of nodes that can run tasks.
 
-One loop reads the ring's membership view, and asks each new member for its slots once. In a ring
-that is larger than a view it walks the successor lists. Masters are notified of each change.
+A background loop reads the ring's membership view, and queries each new member once for its number
+of slots. If the ring is too large for a view, the loop walks the successor lists instead. Masters
+are notified of every change.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ log = logging.getLogger("map_reduce.jobs.master.directory")
 
 
 class NodeDirectory:
-    """The nodes of the ring, as last seen.
+    """The last known list of the ring's nodes and their slots.
 
     Args:
-        view: returns all members of the ring if they are known without asking (``Ring.members``).
-        slots: of this node, which is always in the list.
-        changed: called with the new list, from the thread of :meth:`refresh`.
-        gpus: how many this node has.
+        view: returns all members of the ring if they are known locally (``Ring.members``).
+        slots: the number of slots of this node, which is always in the list.
+        changed: called with the new list, from the thread that runs :meth:`refresh`.
+        gpus: the number of GPUs of this node.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class NodeDirectory:
             return self._nodes
 
     def resize(self, slots: int) -> None:
-        """Change the slots of this node, which must be the only one."""
+        """Change this node's number of slots. The node must be the ring's only member."""
         with self._lock:
             self._slots = slots
             old = self._nodes
@@ -65,7 +66,7 @@ class NodeDirectory:
             self._changed(self.nodes)
 
     def refresh(self) -> None:
-        """Update the list of nodes. If the walk of the ring fails, nothing changes."""
+        """Update the list of nodes. If the ring cannot be traversed, keep the old list."""
         try:
             members = self._view() or perform(survey([self._me.member]), self._peers.ask)
         except ClusterError as error:

@@ -1,4 +1,4 @@
-"""Sends a master's orders to nodes, and turns the answers into events for its scheduler."""
+"""Sends a master's orders to nodes, and turns the responses into scheduler events."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ class Orders:
     """Sends the orders of one job's master.
 
     Args:
-        post: the node's post, which sends the orders of all its masters to one node together.
-        me: the address to which nodes report attempts.
-        timeout_s: the attempts' time limit if the job sets none.
-        on_event: called with each answer, as an event.
+        post: the node's shared sender, which batches the orders of all its masters by destination.
+        me: the address to which nodes send their reports about attempts.
+        timeout_s: the timeout for attempts if the job does not set one.
+        on_event: called with the event that results from a response.
     """
 
     def __init__(
@@ -55,14 +55,14 @@ class Orders:
         self._me = me
         self._spec = spec
         self._epoch = epoch
-        # Only the scheduler needs the list of nodes, which would make every order long.
+        # Omit the avoided nodes: only the scheduler needs them, and they would enlarge every order.
         self._rules = replace(
             spec.rules, timeout_s=spec.rules.timeout_s or timeout_s, avoided_nodes=()
         )
         self._on_event = on_event
 
     def start(self, effect: Start, stage: StageTasks = NO_STAGE) -> None:
-        """Send an order to start an attempt with the next :meth:`flush`."""
+        """Queue an order to start an attempt. The next :meth:`flush` sends it."""
         order = StartAttempt(
             attempt=effect.attempt,
             epoch=self._epoch,
@@ -80,8 +80,10 @@ class Orders:
         self._post.put(effect.node.address, effect.attempt, order, answered)
 
     def stop(self, effect: Stop) -> None:
-        """Send an order to stop an attempt with the next :meth:`flush`. If the order to start it
-        was not sent yet, drop both."""
+        """Queue an order to stop an attempt. The next :meth:`flush` sends it.
+
+        If the order to start the attempt has not been sent yet, neither order is sent.
+        """
         node = effect.node.address
         attempt = effect.attempt
         if not self._post.withdraw(node, attempt):
@@ -89,24 +91,28 @@ class Orders:
             self._post.put(node, order, order, partial(_on_stop_answer, effect))
 
     def withdraw(self, effect: Withdraw) -> None:
-        """Send an order to stop an attempt that has not begun with the next :meth:`flush`."""
+        """Queue an order to stop an attempt only if it is still waiting for a slot."""
 
         def answered(answer: Answer | ClusterError) -> None:
-            if isinstance(answer, Done):  # if this is lost, heartbeats show that it is gone
+            # If the response is lost, the node's heartbeats show that the attempt is gone.
+            if isinstance(answer, Done):
                 self._on_event(AttemptWithdrawn(effect.attempt, effect.node))
 
         order = StopAttempt(effect.attempt, self._epoch, if_waiting=True)
         self._post.put(effect.node.address, order, order, answered)
 
     def allow(self, effect: Allow) -> None:
-        """Send an allowance with the next :meth:`flush`, in place of one that still waits. The
-        answer does not matter: heartbeats show which one the attempt has."""
+        """Queue a quota update for an attempt, replacing any update that has not been sent yet.
+
+        The response is ignored, because heartbeats show which quota the attempt has.
+        """
         order = AllowCalls(effect.attempt, self._epoch, effect.allowance)
         self._post.put(effect.node.address, (AllowCalls, effect.attempt), order, lambda _: None)
 
     def share(self, effect: Share) -> None:
-        """Send word of idle slots with the next :meth:`flush`. The answer does not matter."""
-        outdated = Allowance(version=-1)  # so the attempt keeps the one that it has
+        """Queue a notice to an attempt that slots are idle. The response is ignored."""
+        # The quota has an outdated version, so that the attempt keeps its current one.
+        outdated = Allowance(version=-1)
         order = AllowCalls(effect.attempt, self._epoch, outdated, has_idle_slots=True)
         self._post.put(effect.node.address, (Share, effect.attempt), order, lambda _: None)
 
@@ -116,7 +122,7 @@ class Orders:
     def _on_start_answer(
         self, attempt: AttemptId, node: Member, answer: Answer | ClusterError
     ) -> None:
-        """Turn a node's answer to an order, or its silence, into an event."""
+        """Turn a node's response to a start order, or the request's failure, into an event."""
         if isinstance(answer, Done | Queued):
             self._on_event(AttemptTaken(attempt, node, isinstance(answer, Queued)))
         elif isinstance(answer, Busy):
@@ -130,7 +136,7 @@ class Orders:
 
 
 def without_lease(effect: Start) -> Start:
-    """Return the start of an attempt that begins no call until its allowance is renewed."""
+    """Return a copy of a start effect whose attempt makes no calls until its quota is renewed."""
     work = effect.work
     assert isinstance(work, MapWork)
     assert work.calls is not None
@@ -139,5 +145,6 @@ def without_lease(effect: Start) -> Start:
 
 
 def _on_stop_answer(effect: Stop, answer: Answer | ClusterError) -> None:
-    if not isinstance(answer, Done):  # costs a slot some time; heartbeats name it again
+    # A failed stop only occupies a slot for a while, since heartbeats list the attempt again.
+    if not isinstance(answer, Done):
         log.info("%s did not stop %s: %s", effect.node, effect.attempt, answer)

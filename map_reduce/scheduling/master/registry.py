@@ -1,7 +1,8 @@
-"""Keeps the masters of the jobs that this node runs.
+"""Manages the masters of the jobs that this node runs.
 
-An ended job is kept with its result until a client releases it or it expires (``retention.py``).
-Requests about a job whose master is not here go to the watcher (``watcher.py``).
+A finished job and its result are retained until a client releases the job or it expires
+(``retention.py``). Requests for a job whose master is not on this node go to the watcher
+(``watcher.py``).
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from map_reduce.scheduling.master.watcher import SpecificationStore, Watcher
 log = logging.getLogger("map_reduce.jobs.master.registry")
 
 COUNTING_JOBS_MAX = 100
-"""Only the latest jobs show their counters in the list, which limits the size of the reply."""
+"""Number of most recent jobs whose counters are included in the job list, to limit its size."""
 
 ENDED_LINES_MAX = 2000
 """Maximum number of finished jobs in the list. A week's jobs might not fit into one reply."""
@@ -46,7 +47,7 @@ TICK_S_MIN = 0.25
 TICK_S_MAX = 1.0
 
 TICKS_PER_S_MAX = 200
-"""Ticks a second of all jobs together, for up to 200 jobs."""
+"""Maximum number of ticks per second for all jobs together. It holds for up to 200 jobs."""
 
 RELEASED = "the job was released before it finished"
 
@@ -61,7 +62,8 @@ class MasterRegistry:
         self._retention = retention
         self._lock = threading.Lock()
         self._jobs: dict[str, JobMaster] = {}
-        self._released: set[str] = set()  # forgotten as soon as they have ended
+        # These jobs are deleted as soon as they have finished.
+        self._released: set[str] = set()
         self._closed = False
         self._is_ticking = False
         self.watcher = Watcher(
@@ -98,37 +100,39 @@ class MasterRegistry:
         self._context.changes.note(job.job_id)
 
     def of(self, job_id: str) -> JobMaster | Watcher:
-        """Return the handler of requests about a job: its master here, or the watcher."""
+        """Return the job's master if it is on this node, and otherwise the watcher."""
         return self._job(job_id) or self.watcher
 
     def has_news(self, message: GetJob) -> bool:
-        """Whether the answer is ready: see :class:`GetJob`."""
+        """Return whether a held :class:`GetJob` request has an update to respond with."""
         job = self._job(message.job_id)
         if job is None or job.ended_s is not None or (job.is_claimed and not message.begun):
             return True
         return message.position is not None and job.state.is_ahead_of(message.position)
 
     def cancel(self, job_id: str, by: str = "") -> Message:
-        """Cancel a job, in the name of ``by``. An ended job stays as it is."""
+        """Cancel a job on behalf of the user ``by``. A finished job is not affected."""
         reason = f"{CANCELLED} by {by}" if by else CANCELLED
         job = self._job(job_id)
-        # Also write it to the record: this node may not be the master yet, or no longer.
+        # Write the cancellation to the record too, because this node may not be the master yet, or
+        # may have been replaced.
         known = self.watcher.cancel(job_id, reason)
         if job is not None:
             return Done() if job.put(Cancel(reason)) else Busy()
         return Done() if known else NoJob(job_id)
 
     def release(self, message: ReleaseJob) -> Message:
-        """Forget a job. If it still runs, cancel it first.
+        """Delete a job, after cancelling it if it is still running.
 
-        A job without a master is forgotten at once, because it may never get one.
+        A job without a master is deleted immediately, because it may never get one.
         """
         job_id = message.job_id
         job = self._job(job_id)
         if job is None:
             begun = self.watcher.has_begun(job_id)
             if not (begun and self.watcher.cancel(job_id, RELEASED, release=True)):
-                self._forget(job_id)  # some node may have blocks of it
+                # Even a job that never started may have blocks on some nodes.
+                self._forget(job_id)
             return Done()
         if job.ended_s is None and job.is_claimed:
             with self._lock:
@@ -150,7 +154,7 @@ class MasterRegistry:
         self._context.broadcast(EndJob(job_id, blocks=True, past=past))
 
     def broadcast(self, message: EndJob) -> None:
-        """Tell all nodes of the end of a loop, which has no master."""
+        """Notify all nodes that a loop has finished. A loop has no master that could do so."""
         self._context.broadcast(message)
 
     def _drop(self, job: JobMaster) -> None:
@@ -158,11 +162,15 @@ class MasterRegistry:
         self._context.changes.note(job.job_id)
 
     def watched(self, message: WatchJobs) -> Message:
-        """Answer a watcher with this node's epoch for each of its jobs."""
+        """Respond to a watcher with this node's epoch for each job in the request."""
         return JobsWatched(tuple(map(self.epoch_of, message.job_ids)))
 
     def epoch_of(self, job_id: str) -> int:
-        """The epoch in which this node is or becomes master; else 0, ``OVER`` or ``CUT_OFF``."""
+        """Return the epoch that this node holds or is claiming as a job's master.
+
+        Return 0 if it is not the master, ``OVER`` if the job has finished, and ``CUT_OFF`` if it
+        cannot write to the job's record.
+        """
         job = self._job(job_id)
         if job is None:
             return OVER if self.watcher.has_ended(job_id) else 0
@@ -187,7 +195,7 @@ class MasterRegistry:
             job.put(NodesKnown(nodes))
 
     def over(self, job_id: str, *, blocks: bool) -> None:
-        """Note that a job has ended. With ``blocks``, forget it and delete its blocks."""
+        """Record that a job has finished. If ``blocks`` is true, also drop its master and state."""
         self.watcher.over(job_id, blocks=blocks)
         if blocks:
             with self._lock:
@@ -198,13 +206,14 @@ class MasterRegistry:
 
     @property
     def tick_s(self) -> float:
-        """The time between two ticks. It grows with the number of jobs, as each tick does."""
+        """The interval between ticks. It grows with the number of jobs, as does a tick's cost."""
         return min(TICK_S_MAX, max(TICK_S_MIN, len(self._jobs) / TICKS_PER_S_MAX))
 
     def tick(self) -> None:
-        """Renew leases that are due, and let schedulers notice slow attempts.
+        """Renew the leases that are due, and let the schedulers detect slow attempts.
 
-        One thread handles all jobs: waking a thread for each would cost far more than their work.
+        One thread handles all jobs, because waking a thread per job would cost far more than the
+        work itself.
         """
         with self._lock:
             jobs = [job for job in self._jobs.values() if job.ended_s is None]
@@ -225,17 +234,18 @@ class MasterRegistry:
         return bool(self._jobs)
 
     def announce_ends(self) -> None:
-        """Announce the jobs that have ended since the last call and are still kept."""
+        """Notify all nodes of the finished jobs that have not been announced yet."""
         with self._lock:
             ended = [job for job in self._jobs.values() if job.ended_s is not None]
         for job in ended:
             job.announce_end()
 
     def forget_expired(self) -> None:
-        """Delete the jobs that have expired, and those that clients released.
+        """Delete the jobs that have expired or that clients have released.
 
-        A released job whose end cannot be written, since its record has lost its majority, is
-        forgotten too. Only watchers know when results were fetched, so they delete such jobs.
+        A released job is deleted even if its final state cannot be written because its record has
+        lost its majority. Only watchers know when results were fetched, so they delete the jobs
+        that expire after a fetch.
         """
         now_s = self._context.clock.now_s()
         with self._lock:
@@ -251,7 +261,7 @@ class MasterRegistry:
                 self._forget(job.job_id)
 
     def close(self) -> None:
-        """End all masters. Other nodes take over the jobs that have not ended."""
+        """Stop all masters. Other nodes take over the unfinished jobs."""
         with self._lock:
             self._closed = True
             jobs = list(self._jobs.values())

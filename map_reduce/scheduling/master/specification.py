@@ -1,4 +1,4 @@
-"""Reads a job's specification, which a client has stored, into a node's memory."""
+"""Loads the job specification that a client has stored in the DHT."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ def read_specification(ref: BlockRef) -> Steps[JobSpec]:
     """Fetch and decode a job's specification.
 
     Raises:
-        ProtocolError: it is longer than ``SPEC_BYTES_MAX``, or cannot be decoded.
-        MapReduceError: it can't be fetched.
+        ProtocolError: the specification exceeds ``SPEC_BYTES_MAX``, or cannot be decoded.
+        MapReduceError: the specification cannot be fetched.
     """
     if ref.size_bytes > SPEC_BYTES_MAX:
         raise ProtocolError(
@@ -24,7 +24,7 @@ def read_specification(ref: BlockRef) -> Steps[JobSpec]:
 
 
 def decode_specification(data: bytes) -> JobSpec:
-    """Raises ProtocolError if ``data`` is no specification."""
+    """Decode a job's specification. Raise ProtocolError if ``data`` is invalid."""
     try:
         return msgpack_decoder(JobSpec).decode(data)
     except NOT_DECODABLE as error:

@@ -1,9 +1,9 @@
-"""Ends the stages of a job for its master.
+"""Completes the stages of a job on behalf of its master.
 
 ::
 
-    the scheduler ends ─▶ decide ─▶ the master writes the end ─▶ store ─▶ the next stage begins
-                                                                          ─▶ delete obsolete data
+    the scheduler finishes ─▶ decide ─▶ the master writes the outcome ─▶ store in the cache
+                           ─▶ the next stage starts ─▶ delete obsolete data
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ log = logging.getLogger("map_reduce.jobs.master.stage_ends")
 
 
 class StageEnder:
-    """Does what the end of each stage of one job needs.
+    """Determines the outcome of each of a job's stages, caches the stage, and cleans up after it.
 
     Args:
-        is_wanted: whether the job still waits for a stage to be stored in the cache.
+        is_wanted: returns whether the job is still waiting for a stage to be stored in the cache.
 
     Attributes:
-        stage_end, job_end: the current stage ends as one of these. It is decided, but perhaps not
-            written yet.
+        stage_end, job_end: the outcome of the current stage. Once it is decided, one of the two is
+            set, although it may not have been written yet.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class StageEnder:
         self.job_end: JobEnd | None = None
 
     def decide(self, batch: Commit, ledger: Ledger) -> Commit:
-        """Return the batch to write: the end of a scheduler is that of a stage, or of the job."""
+        """Return the batch to write, with a scheduler's outcome turned into a stage's or job's."""
         if batch.ending is None:
             return batch
         self.stage_end = self._stages.stage_end(batch.ending, ledger)
@@ -57,7 +57,7 @@ class StageEnder:
         return replace(batch, ending=self.job_end, stage_end=self.stage_end)
 
     def to_store(self, end: StageEnd) -> EndedStage | None:
-        """Describe the current stage for :meth:`store`; None if the cache is not to have it."""
+        """Describe the current stage for :meth:`store`, or return None if it is not cached."""
         if (described := self._stages.to_store(end)) is None:
             return None
         spec = self._spec
@@ -65,13 +65,14 @@ class StageEnder:
         return EndedStage(spec.job_id, spec.name, *described, end, self._is_wanted, secrets)
 
     def store(self, stage: EndedStage) -> None:
-        """Store a stage in the cache, if that is possible. It can take long."""
+        """Try to store a stage in the cache. This can be slow."""
         try:
             self._context.store_stage(stage)
-        except Exception:  # a defect in this library, which must cost only the reuse
+        except Exception:
+            # A bug in the library must only prevent the stage's reuse, and not fail the job.
             log.exception("job %s: stage %d cannot be cached", stage.job_id, stage.cached.number)
 
     def delete_obsolete_data(self, *, has_ended: bool = False) -> None:
-        """Tell all nodes to delete the data that no remaining stage reads."""
+        """Notify all nodes to delete the data that no remaining stage reads."""
         if (message := self._stages.obsolete_data(has_ended=has_ended)) is not None:
             self._context.broadcast(message)

@@ -1,4 +1,4 @@
-"""Holds what a master knows of its job, and makes the answers about the job's status from it."""
+"""Holds a master's view of its job, and builds the responses to status requests from it."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ from map_reduce.scheduling.master.context import MasterContext
 from map_reduce.scheduling.master.journal import Journal
 
 COUNTERS_IN_LINE_MAX = 20
+"""Maximum number of counters per job in a node's job list."""
 
 
 class MasterState:
-    """The state of one master that other threads can see.
+    """The part of a master's state that other threads can read.
 
-    Only the master changes it, and holds ``lock`` meanwhile. The answers take that lock, so they
-    never show half a change.
+    Only the master modifies it, with ``lock`` held. Status requests acquire the same lock, so they
+    never see a partial update.
 
     Args:
         is_takeover: whether the job has had a master before.
@@ -49,18 +50,19 @@ class MasterState:
         self._is_takeover = is_takeover
         self.lock = threading.Lock()
         self.name = self.owner = self.title = self.work_key = ""
-        self.submitted_at_s = 0.0  # 0.0: unknown
+        self.submitted_at_s = 0.0  # 0.0 if unknown
         self.journal: Journal | None = None
-        self.stages: StageSequence | None = None  # set before the scheduler
+        self.stages: StageSequence | None = None  # set earlier than ``scheduler``
         self.scheduler: JobScheduler | None = None
-        self.waiting_for: tuple[Address, ...] = ()  # silent members of the job's record
-        self.ending: JobEnd | None = None  # once it is written
+        self.waiting_for: tuple[Address, ...] = ()  # unresponsive members of the job's record
+        self.ending: JobEnd | None = None  # the job's final state, once it is written
 
     def status(self, message: GetJob) -> JobStatus | Busy:
-        """Answer a client's request for the job's progress and results."""
+        """Handle a client's request for the job's progress and results."""
         with self.lock:
             if self.stages is None and self._is_takeover:
-                return Busy()  # without the specification, a pipeline would look like a plain job
+                # Until the specification is loaded, a pipeline would look like a plain job.
+                return Busy()
             ending = self.ending
             first_part = message.first_part
             with_details = message.tally or (ending is not None and not first_part)
@@ -85,7 +87,7 @@ class MasterState:
             )
 
     def is_ahead_of(self, position: StreamPosition) -> bool:
-        """Whether a client at this position of the job's stream has something to learn."""
+        """Return whether the job has new parts or a new master since this stream position."""
         with self.lock:
             return self._epoch > position.epoch or bool(self._ready_after(position))
 
@@ -98,11 +100,12 @@ class MasterState:
         if scheduler is None or scheduler.stream is None:
             return ()
         if scheduler.ending is not None and scheduler.ending.failure is not None:
-            return ()  # they come with the failure, unless the job restarts
+            # The parts are sent together with the failure, unless the job restarts.
+            return ()
         return scheduler.stream.read(position.parts if position.epoch == self._epoch else 0)
 
     def tasks(self) -> Message:
-        """The states of the job's tasks, as far as this master knows them."""
+        """Return the states of the job's tasks, as far as this master knows them."""
         with self.lock:
             if self.scheduler is None:
                 return NoJob(self._job_id)
@@ -131,7 +134,8 @@ class MasterState:
     def _tally(self) -> Tally:
         if self.ending is not None:
             written = None if self.journal is None else self.journal.state.ending
-            return (written or self.ending).tally  # a long list of blocks is stored apart there
+            # Prefer the written state, in which a long list of blocks has been moved to a block.
+            return (written or self.ending).tally
         return Tally() if self.scheduler is None else self.scheduler.ledger.tally.shown()
 
     def _figures(self) -> Figures:
@@ -142,7 +146,7 @@ class MasterState:
         return self.stages.figures(self.scheduler.figures())
 
     def progress(self) -> Progress:
-        """The job's progress. The caller holds the lock."""
+        """Return the job's progress. The caller holds the lock."""
         if self.ending is not None:
             return self.ending.progress
         if self.stages is None:
@@ -153,6 +157,9 @@ class MasterState:
         return self.stages.progress(self.scheduler.progress(self._context.clock.now_s()))
 
     def elapsed_s(self, is_takeover: bool) -> float:
-        """How long earlier masters have had the job, by the clocks of two machines."""
+        """Return how long the job has run under earlier masters.
+
+        This compares the clocks of two machines, so it is only an estimate.
+        """
         known = is_takeover and self.submitted_at_s
         return max(0.0, time.time() - self.submitted_at_s) if known else 0.0

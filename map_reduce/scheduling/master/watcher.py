@@ -1,14 +1,14 @@
-"""Watches the masters of other nodes' jobs, and takes over from a silent one.
+"""Monitors the masters on other nodes, and takes over the jobs of those that fail.
 
-The *watcher* looks after the jobs whose specification this node holds. One loop asks each master
-once in a round for all its jobs. Records are read in other threads, since that can take long
-(``scheduling/effects.py``). Handlers answer from the watcher's memory. If a job has ended and its
-master is gone, its record is read when a client asks.
+The *watcher* is responsible for the jobs whose specification this node holds. In each round, it
+sends each master one request for all of that master's jobs. Records are read in other threads,
+because that can be slow (``scheduling/effects.py``). Request handlers respond from the watcher's
+memory. If a job has finished and its master is gone, its record is read when a client asks for it.
 
-When a finished job expires (``retention.py``), the first watcher in the order of the ring deletes
-the job everywhere. Its master cannot do this if it has died. A client that has fetched the results
-notifies one watcher, which writes the time to the job's record. The other watchers find it there,
-because they read the record again periodically.
+When a finished job expires (``retention.py``), the first watcher in ring order deletes it on all
+nodes, because its master may have died. A client that has fetched the results notifies one watcher,
+which writes the time to the job's record. The other watchers see it there, because they reread the
+record periodically.
 """
 
 from __future__ import annotations
@@ -68,10 +68,11 @@ log = logging.getLogger("map_reduce.jobs.master.watcher")
 
 
 ENDINGS_KEPT_MAX = 64
-"""How many ended jobs' records to remember: those that were asked for last."""
+"""Maximum number of finished jobs whose final state is cached. The oldest entry is evicted."""
 
 
 LINES_MAX = 1000
+"""Maximum number of watched jobs in a node's status."""
 
 
 PAUSE_S_MIN = 0.25
@@ -79,25 +80,35 @@ PAUSE_S_MAX = 1.0
 
 
 JOBS_PER_S_MAX = 1000
-"""Jobs that each watcher checks a second, up to 1,000. Masters of many have longer leases too."""
+"""Maximum number of jobs that a watcher checks per second. It holds for up to 1,000 jobs.
+
+Masters of many jobs also have longer leases.
+"""
 
 
 TTL_STAGGER_S = 5.0
+"""Delay between successive watchers' tries to delete an expired job."""
 
 
 REREAD_S = 1800.0
-"""Interval between reads of a finished job's record. Shorter than fetched results are kept."""
+"""Interval between reads of a finished job's record.
+
+It is shorter than the time for which fetched results are retained.
+"""
 
 
 JOBS_PER_REQUEST_MAX = 1000
 
 
 AGE_S_MIN = 60.0
-"""A job that ended longer ago did so before this node started or learnt of it."""
+"""Minimum age for a timestamp in a record to be attributed to more than clock skew.
+
+A job that finished longer ago did so before this node started or learnt of it.
+"""
 
 
 TakeOver = Callable[[str, BlockRef, Lease], None]
-"""Become the master of a job, after the master of the given lease."""
+"""Callback that makes this node a job's master, as successor to the given lease's holder."""
 
 
 class SpecificationStore(Protocol):
@@ -109,7 +120,23 @@ class SpecificationStore(Protocol):
 
 
 class _WatchedJob(msgspec.Struct):
-    """A watched job."""
+    """The watcher's state for one job.
+
+    Attributes:
+        result_ttl_s: the job's option, or 0 for the node's default.
+        birth: the birth certificate of the job's record, once the specification has been read.
+        busy: whether a background operation is running for the job.
+        asked: the master whose response is pending.
+        ended_s: when the job finished, or when this node learnt that it had.
+        final_phase: set once the final state has been read from the record.
+        fetched_s: when the results were fetched, according to the record.
+        has_unwritten_fetch: whether a client has reported a fetch that is not in the record yet.
+        next_read_s: when to reread the record of the finished job.
+        cancel: a cancellation reason that still has to be written to the record.
+        release: whether to delete the job when it has finished.
+        failed: whether the last background operation failed.
+        note: tells users how this node stopped being the job's master.
+    """
 
     spec: BlockRef
     watch: JobWatch
@@ -117,29 +144,29 @@ class _WatchedJob(msgspec.Struct):
     owner: str = ""
     title: str = ""
     work_key: str = ""
-    result_ttl_s: float = 0.0  # 0: the node's setting
-    birth: Birth | None = None  # known once the specification is read
-    busy: bool = False  # a thread is working on it
-    asked: Member | None = None  # the master whose answer is awaited
-    ended_s: float | None = None  # when this node learnt of its end
-    final_phase: str = ""  # known once the end is read from the record
-    fetched_s: float | None = None  # when its results were fetched, according to the record
-    has_unwritten_fetch: bool = False  # a client has reported a fetch that the record lacks
-    next_read_s: float = 0.0  # when to read the record again, after the job's end
-    cancel: str = ""  # the reason to write to the record
-    release: bool = False  # release it when it has ended
-    failed: bool = False  # the last time that a thread worked on it
+    result_ttl_s: float = 0.0
+    birth: Birth | None = None
+    busy: bool = False
+    asked: Member | None = None
+    ended_s: float | None = None
+    final_phase: str = ""
+    fetched_s: float | None = None
+    has_unwritten_fetch: bool = False
+    next_read_s: float = 0.0
+    cancel: str = ""
+    release: bool = False
+    failed: bool = False
     waiting_for: tuple[Address, ...] = ()
     progress: Progress = msgspec.field(default_factory=Progress)
-    note: str = ""  # what happened to this node as its master
+    note: str = ""
 
 
 _SlowWork = Callable[[str, _WatchedJob, Birth], Steps[object]]
-"""Slow work for a job."""
+"""A slow operation for a watched job, which runs in a background thread."""
 
 
 class Watcher:
-    """Watches the jobs whose specification this node has. Safe to use from many threads."""
+    """Monitors the jobs whose specification this node holds. Thread-safe."""
 
     def __init__(
         self,
@@ -163,12 +190,12 @@ class Watcher:
             self.changed(ref.name)
 
     def changed(self, name: str) -> None:
-        """Note that a block was stored or deleted. The store calls this with its own lock held."""
+        """Record that a block was stored or deleted. The store calls this with its lock held."""
         if names.is_specification(name):
             self._changed.append(name)
 
     def over(self, job_id: str, *, blocks: bool) -> None:
-        """Note that a job has ended. With ``blocks``, forget it."""
+        """Record that a job has finished. If ``blocks`` is true, also stop watching it."""
         with self._lock:
             job = self._jobs.get(job_id)
             if job is not None and job.ended_s is None:
@@ -178,7 +205,7 @@ class Watcher:
                 self._endings.pop(job_id, None)
 
     def left(self, job_id: str, lease: Lease | None, note: str) -> None:
-        """Note that this node is not the job's master. ``lease`` names the master, if known."""
+        """Record that this node is not the job's master. ``lease`` names the master, if known."""
         with self._lock:
             job = self._jobs.get(job_id)
             if job is not None and lease is not None:
@@ -186,7 +213,7 @@ class Watcher:
                 job.watch.note_other_master(lease, self._context.clock.now_s())
 
     def status(self, message: GetJob) -> Message:
-        """The status of a job whose master is another node, as far as it is known here."""
+        """Return the locally known status of a job whose master is not on this node."""
         self._apply_block_changes()
         with self._lock:
             job = self._jobs.get(message.job_id)
@@ -218,16 +245,16 @@ class Watcher:
             )
 
     def tasks(self, message: GetTasks) -> Message:
-        """Refuse: only a job's master knows its tasks."""
+        """Reject the request, because only a job's master knows its tasks."""
         return NoJob(message.job_id)
 
     def handle_report(self, report: AttemptReport | AttemptsRunning) -> Answer:
-        """Answer a report to a master that is not here."""
+        """Respond to a report for a job whose master is not on this node."""
         job_id = reported_job_id(report)
         return JobOver(job_id) if self.has_ended(job_id) else NoJob(job_id)
 
     def cancel(self, job_id: str, reason: str, *, release: bool = False) -> bool:
-        """Ask for a job's end in its record, soon. Returns False if the job is unknown here."""
+        """Schedule writing a cancellation to the job's record. Return False for unknown jobs."""
         self._apply_block_changes()
         with self._lock:
             job = self._jobs.get(job_id)
@@ -254,19 +281,19 @@ class Watcher:
         return bool(self._changed or self._jobs)
 
     def has_begun(self, job_id: str) -> bool:
-        """Whether this node knows that the job has, or had, a master."""
+        """Return whether this node knows that the job has, or has had, a master."""
         with self._lock:
             job = self._jobs.get(job_id)
             return job is not None and (job.watch.lease.epoch > 0 or job.ended_s is not None)
 
     def has_ended(self, job_id: str) -> bool:
-        """Whether this node knows that the job has ended."""
+        """Return whether this node knows that the job has finished."""
         with self._lock:
             job = self._jobs.get(job_id)
             return job is not None and job.ended_s is not None
 
     def lines(self) -> tuple[JobLine, ...]:
-        """The jobs watched here whose master is another node, or that have none."""
+        """Return a summary of each watched job whose master is not on this node."""
         with self._lock:
             return tuple(
                 JobLine(
@@ -287,11 +314,11 @@ class Watcher:
 
     @property
     def pause_s(self) -> float:
-        """The time between two rounds. It grows with the number of jobs, as each round does."""
+        """The delay between rounds. It grows with the number of jobs, as does a round's cost."""
         return min(PAUSE_S_MAX, max(PAUSE_S_MIN, len(self._jobs) / JOBS_PER_S_MAX))
 
     def step(self) -> None:
-        """Run one round: check masters and ended jobs. Called by one thread."""
+        """Run one round of checks on masters and finished jobs. Only one thread calls this."""
         self._apply_block_changes()
         now_s = self._context.clock.now_s()
         by_master: dict[Member, list[str]] = {}
@@ -305,14 +332,16 @@ class Watcher:
                     self._check_ended(job_id, job, now_s)
                     continue
                 if job.release and job.waiting_for:
-                    self._delete(job_id, job)  # the record may never have a majority again
+                    # Do not wait for the record, which may never regain a majority.
+                    self._delete(job_id, job)
                     continue
                 if job.cancel:
                     self._start(job_id, job, self._write_cancellation)
                     continue
                 self._check_master(job_id, job, now_s)
                 master = job.watch.lease.master
-                # Questions to a slow master must not pile up.
+                # Keep only one request pending per job, so that they do not pile up at a slow
+                # master.
                 if master is not None and not job.busy and job.asked != master:
                     job.asked = master
                     by_master.setdefault(master, []).append(job_id)
@@ -323,7 +352,8 @@ class Watcher:
 
     def _check_master(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
         if job.watch.has_live_master:
-            return  # no look at the ring: there can be thousands of jobs
+            # Skip computing the rank, which is too expensive to do for thousands of jobs.
+            return
         rank = self._rank(job_id, job.watch.lease.master)
         step = job.watch.step(now_s, rank, self._context.me.allowance_s)
         if step is WatchStep.READ:
@@ -337,7 +367,8 @@ class Watcher:
     def _check_ended(self, job_id: str, job: _WatchedJob, now_s: float) -> None:
         assert job.ended_s is not None
         if job.birth is None and now_s - job.ended_s > TTL_STAGGER_S:
-            self._start(job_id, job, self._read_record)  # to learn how long to keep it
+            # This also loads the specification, which says how long to retain the job.
+            self._start(job_id, job, self._read_record)
             return
         first_s = TTL_STAGGER_S + self._retention.expires_s(
             job.result_ttl_s, job.final_phase, job.ended_s, job.fetched_s
@@ -346,7 +377,8 @@ class Watcher:
             now_s > first_s and now_s > first_s + TTL_STAGGER_S * self._rank(job_id, None)
         ):
             self._delete(job_id, job)
-            # This node gets the message too and forgets the job. Otherwise it tries again later.
+            # This node receives the broadcast too, and then drops the job. If the message is lost,
+            # resetting the time makes it try again later.
             job.ended_s = now_s
         elif now_s > max(job.next_read_s, job.ended_s + TTL_STAGGER_S):
             job.next_read_s = now_s + REREAD_S
@@ -357,7 +389,7 @@ class Watcher:
         job.release = False
 
     def _rank(self, job_id: str, silent: Member | None) -> int:
-        """How many known nodes come before this one, starting at the job's place on the ring."""
+        """Return the number of known nodes between the job's ring position and this node."""
         place = identifier_of(job_id)
         me = self._context.me.member
         mine = distance(place, me.identifier)
@@ -371,7 +403,8 @@ class Watcher:
         while self._changed:
             try:
                 job_id = self._changed.popleft()
-            except IndexError:  # another thread was faster
+            except IndexError:
+                # Another thread has emptied the queue in the meantime.
                 return
             ref = self._store.ref_of(job_id)
             with self._lock:
@@ -382,7 +415,7 @@ class Watcher:
                     self._jobs[job_id] = _WatchedJob(ref, watch)
 
     def _start(self, job_id: str, job: _WatchedJob, call: _SlowWork) -> None:
-        """Start slow work for a job, unless some is under way. Call with the lock held."""
+        """Start a background operation for a job unless one is running. Call with the lock held."""
         if not job.busy:
             job.busy = True
             self._context.driver.start(ThreadGroup.WRITERS, self._work(job_id, job, call))
@@ -421,7 +454,7 @@ class Watcher:
         return job.birth
 
     def _read_record(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[JobEnd | None]:
-        """Read the job's record, and return the job's end if the record has one."""
+        """Read the job's record, and return the job's final state if it has finished."""
         state = yield from self._read_state(birth.record())
         lease = Lease.decode(state.value)
         if state.deleted:
@@ -429,7 +462,8 @@ class Watcher:
             return None
         past = entry_from_record(job_id, state.value)
         if past is not None:
-            self._context.note_past(past)  # its master may have died before it notified any node
+            # The master may have died before it notified any node, so add the job to the history.
+            self._context.note_past(past)
         job_state = JobState.decode(lease.payload)
         ending = job_state.ending
         now_s = self._context.clock.now_s()
@@ -446,7 +480,7 @@ class Watcher:
         return ending
 
     def _load_ending(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
-        """Read the job's record, and cache its end with the list of its results for clients."""
+        """Read the job's record, and cache its final state and result parts for clients."""
         ending = yield from self._read_record(job_id, job, birth)
         if ending is None:
             return
@@ -461,8 +495,11 @@ class Watcher:
         return call_limit_s(self._context.me.allowance_s)
 
     def _read_state(self, record: Record) -> Steps[RecordState]:
-        """The record's state. An ended job's is final, so this node's copy will do if too few
-        members answer."""
+        """Read a record's state.
+
+        A finished job's record is final, so fall back to this node's copy if too few members
+        respond.
+        """
         try:
             state: RecordState = yield ReadRecord(record, self._call_limit_s)
         except ClusterError:
@@ -479,7 +516,7 @@ class Watcher:
         return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
 
     def _write_cancellation(self, job_id: str, job: _WatchedJob, birth: Birth) -> Steps[None]:
-        """Write to the job's record that it must end. Its present or next master reads that."""
+        """Write a cancellation to the job's record, for its current or next master to read."""
         reason = job.cancel
 
         def payload(stored: bytes) -> bytes | None:
@@ -518,7 +555,8 @@ class Watcher:
             reply: JobsWatched = yield Ask(master.address, message, (JobsWatched,))
             epochs = reply.epochs
         except NotListening:
-            epochs = [0] * len(job_ids)  # its process has ended, so it is master of nothing
+            # The master's process has exited, so it is not the master of any job.
+            epochs = [0] * len(job_ids)
         except ClusterError:
             epochs = [None] * len(job_ids)
         now_s = self._context.clock.now_s()
@@ -538,7 +576,10 @@ class Watcher:
 
 
 def _age_s(at_s: float) -> float:
-    """Return the age of a timestamp in a record, so that a restart does not extend a job's
-    lifetime. The clocks of nodes differ a little, so a short time counts as none."""
+    """Return the age of a timestamp in a record, or 0 if the timestamp is recent.
+
+    Using the age keeps a node's restart from extending a job's lifetime. Small ages are ignored,
+    because the nodes' clocks differ slightly.
+    """
     age_s = time.time() - at_s if at_s else 0.0
     return age_s if age_s > AGE_S_MIN else 0.0
