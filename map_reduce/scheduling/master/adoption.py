@@ -126,16 +126,16 @@ class RestoredWorkSearch:
             return self._ask(list(self._silences), stage)
 
     def _ask(self, members: list[Member], stage: int) -> Steps[None]:
-        question = GetRestoredWork(self._job_id, stage)
-        replies = yield AskAll(dict.fromkeys(members, question), ADOPTION_S)
-        answers = {at: reply for at, reply in replies.items() if isinstance(reply, RestoredWork)}
+        request = GetRestoredWork(self._job_id, stage)
+        replies = yield AskAll(dict.fromkeys(members, request), ADOPTION_S)
+        responses = {at: reply for at, reply in replies.items() if isinstance(reply, RestoredWork)}
         with self._lock:
             self._is_asking = False
             for member in self._silences.keys() & members:
-                work = answers.get(member)
+                work = responses.get(member)
                 self._silences[member] += work is None
                 if self._silences[member] >= SILENCES_MAX or (work and work.is_complete):
                     del self._silences[member]
-        for member, work in answers.items():
+        for member, work in responses.items():
             if work.outputs or work.begun:
                 self._on_event(WorkRestored(member, stage, work))

@@ -128,13 +128,13 @@ class LongPolls:
                 return None
             poll = LongPoll(self._changes, name, min(hold_s, hold_s_max), self._remove)
             self._open.add(poll)
-        news = True
+        is_ready = True
         try:
-            news = has_news()
+            is_ready = has_news()
         finally:
-            if news:
+            if is_ready:
                 poll.end()
-        return None if news else poll
+        return None if is_ready else poll
 
     def close(self) -> None:
         """Respond to all held requests, and stop holding new ones."""

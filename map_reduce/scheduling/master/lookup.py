@@ -20,7 +20,7 @@ def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]
     Return ``JobOver`` if the job has finished, and None if no node reports its status.
     """
     latest: JobStatus | None = None
-    question = GetJob(job_id, NO_PARTS)
+    request = GetJob(job_id, NO_PARTS)
     kinds = (JobStatus, Busy, NoJob)
     try:
         group = replica_group((yield FindOwners(identifier_of(job_id))), replicas)
@@ -28,7 +28,7 @@ def find_master(replicas: int, job_id: str) -> Steps[JobStatus | JobOver | None]
         return None
     for member in group:
         try:
-            reply = yield Ask(member.address, question, kinds)
+            reply = yield Ask(member.address, request, kinds)
         except ClusterError:
             continue
         if isinstance(reply, JobStatus):

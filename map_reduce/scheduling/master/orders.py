@@ -76,8 +76,8 @@ class Orders:
             stage_label=stage.label,
             is_intermediate=stage.is_intermediate,
         )
-        answered = partial(self._on_start_answer, effect.attempt, effect.node)
-        self._post.put(effect.node.address, effect.attempt, order, answered)
+        on_response = partial(self._on_start_answer, effect.attempt, effect.node)
+        self._post.put(effect.node.address, effect.attempt, order, on_response)
 
     def stop(self, effect: Stop) -> None:
         """Queue an order to stop an attempt. The next :meth:`flush` sends it.

@@ -226,7 +226,7 @@ class Watcher:
                 if not job.waiting_for:
                     return Busy()
             shown = ending or JobEnd(job.progress)
-            counted = JobEnd(job.progress) if message.first_part else shown
+            details = JobEnd(job.progress) if message.first_part else shown
             return JobStatus(
                 message.job_id,
                 job.name,
@@ -237,8 +237,8 @@ class Watcher:
                 master=lease.master if ending is None else None,
                 epoch=lease.epoch,
                 waiting_for=job.waiting_for,
-                tally=counted.tally,
-                figures=counted.figures,
+                tally=details.tally,
+                figures=details.figures,
                 owner=job.owner,
                 title=job.title,
                 spec=job.spec,
@@ -390,11 +390,11 @@ class Watcher:
 
     def _rank(self, job_id: str, silent: Member | None) -> int:
         """Return the number of known nodes between the job's ring position and this node."""
-        place = identifier_of(job_id)
+        position = identifier_of(job_id)
         me = self._context.me.member
-        mine = distance(place, me.identifier)
+        own_distance = distance(position, me.identifier)
         return sum(
-            distance(place, node.member.identifier) < mine
+            distance(position, node.member.identifier) < own_distance
             for node in self._context.nodes()
             if node.member not in (me, silent)
         )
