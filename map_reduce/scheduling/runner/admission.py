@@ -1,9 +1,9 @@
-"""Limits how many new jobs a busy node works for at a time.
+"""Limits the number of new jobs that a busy node works on concurrently.
 
-Each job needs worker processes of its own. If hundreds of small jobs took turns task by task, the
-node would either keep hundreds of processes or start one for nearly every task. So a busy node has
-a few *seats* for new jobs, and the others wait until one of these has ended. A job that turns out
-to be long gives up its seat and continues without one, so no small job waits for its end.
+Each job needs its own worker processes. If hundreds of small jobs took turns task by task, the node
+would either keep hundreds of processes alive or start one for nearly every task. So a busy node has
+a few *seats* for new jobs, and other new jobs wait until a seat is free. A job that turns out to be
+long releases its seat and continues without one, so that small jobs never wait for it to finish.
 """
 
 from __future__ import annotations
@@ -11,15 +11,16 @@ from __future__ import annotations
 import msgspec
 
 SEATS = 8
+"""Number of new jobs that a busy node admits concurrently."""
 
 SEATED_WORK_S_MAX = 0.25
-"""A job gives up its seat when its attempts have taken this long in all, or are expected to."""
+"""Total run time of a job's attempts, actual or expected, at which it releases its seat."""
 
 SEATED_IDLE_S_MAX = 1.0
-"""It also does so if the node has had no attempt of it for this long."""
+"""Time without any attempt on this node after which a job releases its seat."""
 
 SEATED_S_MAX = 10.0
-"""No job keeps its seat for longer, even if its attempts never end."""
+"""Maximum time that a job holds a seat, even if its attempts never finish."""
 
 
 class _Seat(msgspec.Struct):
@@ -29,7 +30,7 @@ class _Seat(msgspec.Struct):
 
 
 class Admission:
-    """The admitted jobs of one node. Not thread-safe: its owner holds a lock."""
+    """Tracks the jobs that a node has admitted. Not thread-safe: the owner must hold a lock."""
 
     def __init__(self) -> None:
         self._admitted: set[str] = set()
@@ -39,11 +40,15 @@ class Admission:
         return job_id in self._admitted
 
     def is_new(self, job_id: str) -> bool:
-        """Whether the job has a seat, or has not been admitted yet."""
+        """Return whether the job holds a seat or has not been admitted yet."""
         return job_id in self._seats or job_id not in self._admitted
 
     def free_seats(self, active: set[str], now_s: float) -> int:
-        """How many more jobs can be admitted. ``active``: the jobs with attempts on the node."""
+        """Release expired seats, and return how many more jobs can be admitted.
+
+        Args:
+            active: the ids of the jobs that have attempts on this node.
+        """
         for job_id, seat in [*self._seats.items()]:
             if job_id in active:
                 seat.active_s = now_s
@@ -57,7 +62,11 @@ class Admission:
             self._seats[job_id] = _Seat(now_s, now_s)
 
     def add_work(self, job_id: str, work_s: float, now_s: float) -> None:
-        """Add the time of an ended attempt, or of slow records that an attempt gives back."""
+        """Charge run time to a job's seat, and release the seat if the job has used up its time.
+
+        ``work_s`` is the duration of a finished attempt, or the estimate for the slow records that
+        an attempt returns unprocessed.
+        """
         if (seat := self._seats.get(job_id)) is not None:
             seat.active_s = now_s
             seat.work_s += work_s

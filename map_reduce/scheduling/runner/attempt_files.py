@@ -1,4 +1,4 @@
-"""Sorts the files that a running attempt hands to its node."""
+"""Dispatches the files that a running attempt passes to its node."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from map_reduce.system.files import discard_file
 
 
 class PieceFiles(NamedTuple):
-    """The files of one piece."""
+    """The files that make up one partial output."""
 
     description: Path
     results: Path | None
     bad_records: Path | None
 
     def read_output(self) -> MapOutput:
-        """Return the piece's outcome. Raises OSError and msgspec.DecodeError."""
+        """Decode the partial output's description. Can raise OSError or msgspec.DecodeError."""
         return msgpack_decoder(MapOutput).decode(self.description.read_bytes())
 
 
 class AttemptFiles:
-    """Sorts the files that one attempt hands over. They come in order, from one thread.
+    """Dispatches one attempt's files by name. One thread must add them, in order.
 
     Attributes:
-        take_piece: gets the files of each piece (``execution/calls/partial_outputs.py``).
-        take_entry: gets journals and entries of the cache.
-        bad_records: the file with the records that were skipped since the last piece.
+        take_piece: receives the files of each partial output
+            (``execution/calls/partial_outputs.py``).
+        take_entry: receives journals and cache entries.
+        bad_records: the file with the records that were skipped since the last partial output.
     """
 
     def __init__(self) -> None:

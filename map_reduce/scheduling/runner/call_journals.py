@@ -1,7 +1,7 @@
-"""Keeps the journals in which attempts note their calls' outcomes (``docs/internals/calls.md``).
+"""Stores the journals in which attempts log the outcomes of their calls.
 
-They are temporary blocks of their job, so they outlast a node. A job with a cache also stores their
-successful calls there.
+Journals are temporary blocks of their job, so they survive the loss of a node. If the job has a
+cache, their successful calls are also stored there. See ``docs/internals/calls.md``.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ log = logging.getLogger("map_reduce.jobs.executor.call_journals")
 
 
 class CallJournals:
-    """The journals of calls, for one node. A journal that is lost only costs its calls again.
+    """Stores and fetches call journals for one node.
+
+    Losing a journal is harmless, except that its calls are repeated.
 
     Args:
-        list_blocks: returns the blocks in the ring whose names have a prefix.
-        scratch: a folder for files on their way into the cache.
+        list_blocks: returns the blocks in the ring whose names start with a given prefix.
+        scratch: a temporary folder for files that are about to be added to the cache.
     """
 
     def __init__(
@@ -46,7 +48,7 @@ class CallJournals:
         self._scratch = scratch
 
     def open_answers(self, job_id: str, calls: CallWork) -> StageAnswers:
-        """Return the cached answers of a stage, without reading any yet."""
+        """Open a stage's cached call results, without reading any yet."""
         owner = EntryOwner(job_id, calls.label)
         return StageAnswers(self._cache, calls.limits.cache_key, owner, self._scratch)
 
@@ -58,12 +60,16 @@ class CallJournals:
         name: str,
         path: Path,
     ) -> None:
-        """Store a journal, and delete its file. If its attempt is stopped, only the cache gets it:
-        the job has probably ended, and nodes would refuse its blocks."""
+        """Store a journal, and delete its file.
+
+        If the attempt has been stopped, the journal only goes to the cache, because the job has
+        probably finished and nodes would reject its blocks.
+        """
         if name == OPEN_JOURNAL_FILE and not (name := _close(path)):
             discard_file(path)
             return
-        if answers is not None:  # first, since a ring that is ending keeps a block waiting
+        # Write to the cache first, because storing a block can stall while the ring shuts down.
+        if answers is not None:
             answers.add_journal(path)
         try:
             ref = BlockRef(
@@ -76,7 +82,7 @@ class CallJournals:
         discard_file(path)
 
     def fetch(self, attempt: AttemptId, work: MapWork, folder: Path) -> tuple[Path, ...]:
-        """Fetch the journals that earlier attempts have written about this one's records."""
+        """Fetch the journals of earlier attempts that overlap this attempt's records."""
         paths = []
         for ref in {ref.name: ref for ref in self._list_blocks(names.journals(attempt))}.values():
             name = ref.name.rpartition("/")[2]

@@ -1,7 +1,7 @@
-"""Checks for a client that a job's functions can be loaded in a worker.
+"""Checks on behalf of a client that a worker can load a job's functions.
 
-A check runs like an attempt, but it has no master: the client asks for the verdict. It can also
-map a sample of the input, or count its lines.
+A check runs like an attempt, but it has no master: the client polls for the verdict. A check can
+also map a sample of the input, or count the input's lines.
 """
 
 from __future__ import annotations
@@ -45,15 +45,18 @@ CHECKS_KEPT_MAX = 128
 
 
 VERDICT_S_MAX = 60.0
-"""How long to keep a verdict that no client has asked for, even if other checks need its room."""
+"""Time after a check's start during which its unfetched verdict is safe from eviction."""
 
 
 CHECK_INLINE_BYTES_MAX = 64 << 10
-"""The largest inline functions and sample of a check, which stay in memory until it runs."""
+"""Maximum size of a check's inline functions, and of its inline sample.
+
+Both stay in memory until the check runs.
+"""
 
 
 class _Check(msgspec.Struct):
-    """A check of a job's functions. ``delivered``: the client has received the verdict."""
+    """The state of a function check. ``delivered`` is set once the client has the verdict."""
 
     begun_s: float
     verdict: CheckVerdict = CheckVerdict(False, None)
@@ -64,10 +67,10 @@ class _Check(msgspec.Struct):
 
 
 class FunctionChecker:
-    """Runs checks and keeps their verdicts. Safe to use from many threads.
+    """Runs function checks and stores their verdicts. Thread-safe.
 
     Args:
-        printed: keeps the lines that the user's modules print while they are loaded.
+        printed: stores the lines that the user's modules print while they are loaded.
         on_verdict: called with a check's id when its verdict is ready.
     """
 
@@ -92,7 +95,7 @@ class FunctionChecker:
         self._checks: dict[str, _Check] = {}
 
     def start(self, message: CheckFunctions) -> Message:
-        """Unpickle functions in a worker. The client asks for the verdict later."""
+        """Start loading the functions in a worker. The client requests the verdict later."""
         sample = message.sample
         inline = [len(message.functions.inline)]
         for split in () if sample is None else sample.splits:
@@ -133,7 +136,7 @@ class FunctionChecker:
             return check.verdict
 
     def has_verdict(self, check_id: str) -> bool:
-        """Whether waiting for the verdict is useless: it is ready, or will never be."""
+        """Return whether a client can stop waiting: the verdict is ready or the check unknown."""
         with self._lock:
             check = self._checks.get(check_id)
         return check is None or check.verdict.ready
@@ -153,10 +156,11 @@ class FunctionChecker:
             wrote = partial(self._keep_printed, order)
             local = yield from self._fetcher.fetch(order)
             self._pool.submit(Assignment(order, local, ended, wrote=wrote))
-        except Exception as error:  # noqa: BLE001  # a client waits for the answer
+        except Exception as error:  # noqa: BLE001
+            # Every error must produce a verdict, because a client is waiting for one.
             ended(fetch_failure(self._me.member.address, order, error), None)
 
     def _keep_printed(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
-        """Keep only the lines from loading: the job's tasks will print the others again."""
+        """Store only the lines printed during loading. The job's tasks print the others again."""
         job_id = names.checked_job(order.attempt.job_id)
         self._printed.add(job_id, [line for line in lines if line.phase == "load"])

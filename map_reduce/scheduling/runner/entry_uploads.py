@@ -1,4 +1,4 @@
-"""Stores the files that an attempt makes while it runs: entries of the cache, journals, pieces."""
+"""Stores the cache entries, journals and partial outputs that a running attempt produces."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from map_reduce.scheduling.effects import Driver, Steps, ThreadGroup, as_steps
 
 
 class EntryUploads:
-    """The entries of one attempt that are being stored. ``put`` takes a name and a file.
+    """Tracks the background uploads of one attempt's files.
 
-    The attempt's end is reported after them. Otherwise its job, and with that a node in a script,
-    could end before they are stored.
+    The attempt's outcome is reported only after its uploads have finished. Otherwise the job could
+    finish, and an embedded node exit, before the files are stored.
+
+    Args:
+        put: stores a file, given its name and path.
     """
 
     def __init__(self, driver: Driver, put: Callable[[str, Path], object]) -> None:
@@ -29,15 +32,18 @@ class EntryUploads:
         self._then: Callable[[], None] | None = None
 
     def add(self, name: str, path: Path) -> None:
-        """Store a file in another thread."""
+        """Store a file in a background thread."""
         with self._lock:
             self._pending += 1
             self._unstored.add(path)
         self._driver.start(ThreadGroup.STORERS, self._run(as_steps(partial(self._put, name, path))))
 
     def start(self, steps: Steps[object]) -> None:
-        """Run steps that store a piece, in another thread. They wait for the files so far, so that
-        a loop gets no result whose answer is missing from the cache."""
+        """Run the steps that store a partial output in a background thread.
+
+        They start only after all files added so far are stored, so that a loop never receives a
+        result that is missing from the cache.
+        """
         with self._lock:
             self._pending += 1
             self._waiting.append(({*self._unstored}, steps))
@@ -61,7 +67,7 @@ class EntryUploads:
 
     @contextmanager
     def expecting(self) -> Iterator[None]:
-        """Count as unfinished while the block runs, since further entries can come."""
+        """Count as a pending upload during the ``with`` block, since more files may be added."""
         with self._lock:
             self._pending += 1
         try:
@@ -70,12 +76,16 @@ class EntryUploads:
             self._finish_one()
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until all entries are stored. Returns False if the time is over first."""
+        """Wait until all files are stored. Return False on timeout."""
         with self._lock:
             return self._lock.wait_for(lambda: not self._pending, timeout_s)
 
     def when_stored(self, then: Callable[[], None]) -> None:
-        """Call ``then`` when all entries are stored: at once, or from the thread of the last."""
+        """Call ``then`` once all files are stored.
+
+        It is called immediately if no upload is pending, and otherwise by the thread that finishes
+        the last upload.
+        """
         with self._lock:
             if self._pending:
                 self._then = then

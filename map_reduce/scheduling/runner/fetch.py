@@ -1,8 +1,8 @@
 """Fetches an attempt's input into local files before the attempt takes a slot.
 
-For the driver, a fetch is a single step (``scheduling/effects.py``) that keeps its thread. Most of
-a job's bytes come this way, in threads of this module, and resuming a generator for each piece
-would slow it down. The simulator of jobs has its own fetcher.
+To the driver, a fetch is a single blocking step (``scheduling/effects.py``). Most of a job's data
+passes through this module, and resuming a generator for each chunk would slow it down. The job
+simulator has its own fetcher.
 """
 
 from __future__ import annotations
@@ -62,26 +62,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("map_reduce.jobs.executor.fetch")
 
 PIECE_IN_MEMORY_BYTES_MAX = 16 << 20
-"""A larger block is joined with others by way of a file."""
+"""Maximum size of a block that is concatenated in memory. Larger blocks go through a file."""
 
 IsWanted = Callable[[StartAttempt], bool]
-"""Whether an attempt is still wanted."""
+"""Callback that returns whether an attempt is still needed."""
 
 
 class InputFetcher(Protocol):
-    """Fetches what attempts need. A node uses :class:`NodeInputFetcher`."""
+    """Interface for fetching the input of attempts. Nodes use :class:`NodeInputFetcher`."""
 
     def find_functions_file(self, job_id: str) -> Path | None:
-        """Return the file with a job's functions, or None if it was not fetched."""
+        """Return the file with a job's functions, or None if it has not been fetched."""
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
-        """Fetch an attempt's input. Raises OSError or MapReduceError, such as LostSource."""
+        """Fetch an attempt's input. Can raise OSError, or a MapReduceError such as LostSource."""
 
     def share_split(self, order: StartAttempt) -> None:
-        """Keep a running attempt's split for the tasks that take over some of its records."""
+        """Retain a running attempt's split for the tasks that take over some of its records."""
 
     def forget(self, attempt: AttemptId) -> None:
-        """Delete what was fetched for an attempt."""
+        """Delete the files that were fetched for an attempt."""
 
     def stop(self, attempt: AttemptId) -> None: ...
 
@@ -94,17 +94,17 @@ class InputFetcher(Protocol):
 
 
 class NodeInputFetcher:
-    """Fetches for the attempts of one node.
+    """Fetches the input for the attempts of one node.
 
     Args:
-        links: the links for map outputs; their owner closes them.
-        scratch: a folder for fetched files; its owner deletes it.
-        wanted: whether an attempt is still wanted.
-        now_s: monotonic seconds.
-        cache: for jobs that use one.
-        journals: returns those of calls, for jobs that have any.
-        is_remote: if the workers are those of an engine: whether they have the block with a name.
-            Such blocks are not fetched, and neither are map outputs.
+        links: the links over which map outputs are fetched. The caller closes them.
+        scratch: a folder for fetched files. The caller deletes it.
+        wanted: returns whether an attempt is still needed.
+        now_s: returns the monotonic time in seconds.
+        cache: the cache store, for jobs that use the cache.
+        journals: returns the call journals, for jobs that have any.
+        is_remote: only set if the workers run on an engine. It returns whether they already have
+            the named block. Such blocks are not fetched, and neither are map outputs.
     """
 
     def __init__(
@@ -128,39 +128,43 @@ class NodeInputFetcher:
         self._is_wanted = wanted
         self._shuffle = ShuffleClient(peers, store, links, wanted, now_s)
         self._scratch = scratch
-        self._attempts_with_folder: set[AttemptId] = set()  # attempts that have a folder
-        self._jobs_with_folder: set[str] = set()  # jobs and checks that have one
-        self._shared_locks: dict[str, dict[str, threading.Lock]] = {}  # by job and file name
+        self._attempts_with_folder: set[AttemptId] = set()
+        self._jobs_with_folder: set[str] = set()  # ids of jobs and of checks
+        self._shared_locks: dict[
+            str, dict[str, threading.Lock]
+        ] = {}  # keyed by job id, then file name
 
     def _job_folder(self, job_id: str) -> Path:
-        """The folder for everything that is fetched for a job or a check. It belongs to this node
-        alone, so it can be deleted as a whole."""
+        """Return the folder for all files that are fetched for a job or a check.
+
+        No other node uses the folder, so it can be deleted as a whole.
+        """
         return self._scratch / f"of-{quote(job_id, safe='')}"
 
     def folder(self, attempt: AttemptId) -> Path:
         return self._job_folder(attempt.job_id) / f"{attempt.phase}-{names.attempt_suffix(attempt)}"
 
     def forget(self, attempt: AttemptId) -> None:
-        """Delete what was fetched for this attempt alone."""
+        """Delete the fetched files that only this attempt uses."""
         if attempt in self._attempts_with_folder:
             self._attempts_with_folder.discard(attempt)
             folder = self.folder(attempt)
             try:
                 discard_file(folder / SOURCES)
                 os.rmdir(folder)
-            except OSError:  # there are other files in it
+            except OSError:
+                # The folder contains other files too.
                 remove_tree(folder)
 
     def stop(self, attempt: AttemptId) -> None:
         self._shuffle.stop(lambda other: other == attempt)
 
     def close(self) -> None:
-        """Stop fetching map outputs, and refuse all later requests."""
+        """Stop fetching map outputs, and reject all later requests."""
         self._shuffle.close()
 
     def forget_job(self, job_id: str) -> None:
-        """Stop fetching a job's map outputs, and delete all that was fetched for the job or
-        check."""
+        """Stop fetching a job's map outputs, and delete all fetched files of the job or check."""
         self._shuffle.stop(lambda attempt: attempt.job_id == job_id)
         for attempt in [
             attempt for attempt in tuple(self._attempts_with_folder) if attempt.job_id == job_id
@@ -177,7 +181,8 @@ class NodeInputFetcher:
         prefixes = (*(f"split-{n}-" for n in ended), *(f"side-{n}-" for n in unread))
         try:
             paths = [Path(entry) for entry in os.scandir(folder) if entry.name.startswith(prefixes)]
-        except FileNotFoundError:  # nothing was fetched, or the job has just ended
+        except FileNotFoundError:
+            # Nothing was fetched, or the job has just finished.
             return
         for path in paths:
             discard_file(path)
@@ -190,16 +195,16 @@ class NodeInputFetcher:
         return folder
 
     def find_functions_file(self, job_id: str) -> Path | None:
-        """The file with a job's functions, or None if it was not fetched."""
+        """Return the file with a job's functions, or None if it has not been fetched."""
         path = self._functions_path(job_id)
         return path if path.exists() else None
 
     def fetch(self, order: StartAttempt) -> Steps[LocalInput]:
-        """Fetch all that an attempt needs into local files.
+        """Fetch all input of an attempt into local files.
 
         Raises:
-            LostSource: a map output can't be fetched.
-            MapReduceError: a block can't be fetched, or the attempt is no longer wanted.
+            LostSource: a map output cannot be fetched.
+            MapReduceError: a block cannot be fetched, or the attempt is no longer needed.
         """
         return as_steps(partial(self._fetch, order))
 
@@ -212,7 +217,7 @@ class NodeInputFetcher:
         return self._with_journals(order, local)
 
     def _find_gaps(self, order: StartAttempt, local: LocalInput) -> Iterator[LocalGap]:
-        """Yield the blocks that :meth:`_join` has left out of an attempt's files."""
+        """Yield the blocks that :meth:`_join` has omitted from an attempt's files."""
         files = dict(zip(local.side_inputs, map(self._list_pieces, order.side_inputs), strict=True))
         if isinstance(order.work, MapWork | WholeWork) and local.split is not None:
             block = get_split_block(order.work.split)
@@ -231,7 +236,7 @@ class NodeInputFetcher:
         return self._is_remote is None or not self._is_remote(block.name)
 
     def _join(self, pieces: Iterable[bytes | BlockRef], path: Path) -> Path:
-        """Write bytes and blocks to a file, except the blocks that remote workers have."""
+        """Concatenate bytes and blocks into a file, omitting blocks that remote workers have."""
         with open(path, "wb") as file:
             for piece in pieces:
                 if isinstance(piece, bytes):
@@ -246,7 +251,7 @@ class NodeInputFetcher:
         return path
 
     def _with_journals(self, order: StartAttempt, local: LocalInput) -> LocalInput:
-        """Add the outcomes of calls that earlier attempts have made."""
+        """Return ``local`` with the call journals of earlier attempts added, if there are any."""
         work = order.work
         attempt = order.attempt
         if not isinstance(work, MapWork) or work.calls is None or self._journals is None:
@@ -257,8 +262,11 @@ class NodeInputFetcher:
         return local._replace(journals=self._journals().fetch(attempt, work, folder))
 
     def _fetch_entries(self, order: StartAttempt) -> Iterator[LocalEntry | None]:
-        """Yield each entry of the cache that begins within the attempt's records. Small ones stay
-        in memory, since making and deleting a file takes longer than their task."""
+        """Yield each cache entry that starts within the attempt's records, and None for others.
+
+        Small entries stay in memory, because creating and deleting a file would take longer than
+        their task.
+        """
         work = order.work
         if not isinstance(work, MapWork) or work.cache is None:
             return
@@ -275,13 +283,16 @@ class NodeInputFetcher:
                 yield LocalEntry(path) if self._cache.fetch(cached.entry, path) else None
 
     def _fetch_side_input(self, order: StartAttempt, side: SideInput) -> Path:
-        """Join the parts of a side input in one file, which later attempts use too."""
+        """Concatenate the parts of a side input into one file, which later attempts reuse."""
         path = self._side_input_path(order.attempt.job_id, side)
         return self._fetch_shared(order, path, lambda new: self._join(self._list_pieces(side), new))
 
     def _fetch_shared(self, order: StartAttempt, path: Path, write: Callable[[Path], Path]) -> Path:
-        """Fetch a file once for all attempts of a job. Besides saving traffic, this lets workers
-        share large arrays, for which they must map the very same file."""
+        """Fetch a file once for all attempts of a job.
+
+        Besides saving traffic, this lets workers share large arrays, for which they must memory-map
+        the same file.
+        """
         locks = self._shared_locks.setdefault(order.attempt.job_id, {})
         with locks.setdefault(path.name, threading.Lock()):
             if not path.exists():
@@ -293,7 +304,10 @@ class NodeInputFetcher:
         return [part.ref or part.inline for part in (end.samples if side.is_sample else end.parts)]
 
     def _side_input_path(self, job_id: str, side: SideInput) -> Path:
-        """The name includes that of the stage's end, since a stage can run again."""
+        """Return the local path of a side input.
+
+        The file name includes the name of the stage's summary block, because a stage can be rerun.
+        """
         kind = "sample" if side.is_sample else "output"
         end = side.end.name.rpartition("/")[2]
         return self._job_folder(job_id) / f"side-{side.stage}-{kind}-{end}"
@@ -332,7 +346,7 @@ class NodeInputFetcher:
         def write(path: Path) -> Path:
             if self._is_wanted(order):
                 self._write_split(split, path)
-            # If the job has ended in the meantime, nothing would delete the shared file.
+            # If the job has finished in the meantime, nothing would ever delete the shared file.
             if not self._is_wanted(order):
                 raise MapReduceError(f"{order.shown_attempt} is no longer wanted")
             return path
@@ -340,7 +354,7 @@ class NodeInputFetcher:
         return self._fetch_shared(order, self._shared_split_path(order.attempt, split), write)
 
     def share_split(self, order: StartAttempt) -> None:
-        """Keep a running attempt's split for the tasks that take over some of its records."""
+        """Retain a running attempt's split for the tasks that take over some of its records."""
         work = order.work
         attempt = order.attempt
         if not isinstance(work, MapWork) or not _is_stored(work.split):
@@ -348,11 +362,11 @@ class NodeInputFetcher:
         try:
             os.link(self.folder(attempt) / "split", self._shared_split_path(attempt, work.split))
         except OSError as error:
-            # The split is already shared, the job has ended, or the file system has no hard links.
+            # The split is already shared, the job has finished, or hard links are not supported.
             log.debug("the split of %s was not linked: %s", attempt, error)
 
     def _shared_split_path(self, attempt: AttemptId, split: Split) -> Path:
-        """Return a path that depends on the split's content, since a stage can run again."""
+        """Return a shared split's path. It depends on the content, since a stage can be rerun."""
         content = msgspec.msgpack.encode((get_split_block(split), get_split_pieces(split)))
         name = f"split-{attempt.stage}-{digest_of(content).hex()}"
         return self._job_folder(attempt.job_id) / name
@@ -367,7 +381,10 @@ class NodeInputFetcher:
         return self._job_folder(job_id) / "functions"
 
     def _fetch_splits(self, order: StartAttempt, work: SampleWork) -> tuple[LocalSource, ...]:
-        """Fetch the blocks of splits. Returns a file for each, with no path if it has no block."""
+        """Fetch the blocks of a sample's splits, and return a local source for each split.
+
+        A split without a block gets an empty path.
+        """
         sources = []
         for number, split in enumerate(work.splits):
             path = Path()
@@ -382,7 +399,7 @@ def _is_stored(split: Split) -> bool:
 
 
 def fetch_failure(node: Address, order: StartAttempt, error: Exception) -> Failed:
-    """Return the outcome of an attempt that ``node`` could not give to a worker."""
+    """Return the outcome for an attempt that ``node`` could not pass to a worker."""
     if not isinstance(error, MapReduceError | OSError):
         log.exception("%s could not be started", order.attempt)
     lost = (error.source,) if isinstance(error, LostSource) else ()

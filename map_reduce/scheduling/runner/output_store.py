@@ -1,9 +1,9 @@
-"""Stores the output of an ended attempt where its readers find it.
+"""Stores the output of a finished attempt where its readers expect it.
 
-This node serves a map output itself. A large result is stored in its replica group, and a small one
-travels inline with the report. In a stage without a shuffle, the output of a map task is a result.
-The results of all stages but the last are intermediate blocks, which have fewer copies, unless
-they are finished files.
+This node serves map outputs itself. A large result is stored in its replica group, and a small
+result is sent inline with the report. In a stage without a shuffle, the output of a map task counts
+as a result. The results of all stages but the last are intermediate blocks, which have fewer
+copies, unless they are finished output files.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ from map_reduce.util.compression import compress
 from map_reduce.workers.interface import OutputData
 
 INLINE_RESULT_BYTES_MAX = 8 << 10
-"""Larger outputs of reduce tasks are stored as blocks, because inline outputs go into the job's
-ledger, which is always sent as a whole."""
+"""Maximum size of a reduce task's output that is sent inline, rather than stored as a block.
+
+Inline outputs go into the job's ledger, which is always sent as a whole.
+"""
 
 
 def is_inline(outcome: MapOutput | ReduceOutput) -> bool:
-    """Whether the result goes into the ledger, and not into a block that other nodes keep."""
+    """Return whether the result is small enough for the ledger, and so needs no block."""
     if isinstance(outcome, ReduceOutput):
         return len(outcome.part.inline) <= INLINE_RESULT_BYTES_MAX
     parts = () if outcome.kept is None else (outcome.kept.part, outcome.kept.sample)
@@ -51,12 +53,13 @@ class OutputStore:
     """Stores the output of a node's attempts.
 
     Args:
-        store: the node's own blocks.
-        choose_name: chooses one of several names under which to store a number of bytes.
+        store: the node's own block store.
+        choose_name: picks one of several candidate names for a block of a given size.
         digests: whether results need digests; see
             :class:`~map_reduce.dht.blocks.service.RingBlocks`.
-        compresses: whether output is compressed: by its worker or, if it comes inline, here.
-        no_room: returns why the node cannot store more output now, or "" if it can.
+        compresses: whether output is compressed. Workers compress their files, and this class
+            compresses inline output that it moves to a block.
+        no_room: returns the reason why the node cannot store more output, or "" if it can.
     """
 
     def __init__(
@@ -75,13 +78,13 @@ class OutputStore:
         self._choose_name = choose_name
 
     def has(self, name: str) -> bool:
-        """Whether this node has the map output with this name."""
+        """Return whether this node has the named map output."""
         return (
             self._store.bytes_in_memory(name) is not None or self._store.path_of(name) is not None
         )
 
     def put(self, order: StartAttempt, outcome: Outcome, output: OutputData) -> Steps[Outcome]:
-        """Store an attempt's output. Returns the outcome with the name of the stored block."""
+        """Store an attempt's output, and return the outcome with the name of the stored block."""
         attempt = order.attempt
         if isinstance(outcome, ReduceOutput):
             part = outcome.part
@@ -107,7 +110,7 @@ class OutputStore:
         return outcome
 
     def put_bad_records(self, attempt: AttemptId, outcome: Outcome, path: Path) -> Steps[Outcome]:
-        """Store the file with what an attempt has skipped, and name it in the outcome's tally."""
+        """Store the file of an attempt's skipped records, and add its block to the tally."""
         if not isinstance(outcome, MapOutput | ReduceOutput):
             return outcome
         kept = outcome.kept if isinstance(outcome, MapOutput) else None
@@ -144,7 +147,7 @@ class OutputStore:
         return msgspec.structs.replace(part, ref=ref)
 
     def _put_inline(self, name: str, part: OutputPart, inline_bytes_max: int) -> Steps[OutputPart]:
-        """Move the bytes of a part to a block, if they are too many for the ledger."""
+        """Move a part's inline data to a block if it is too large for the ledger."""
         if len(part.inline) <= inline_bytes_max:
             return part
         compressed = compress(part.inline) if self.compresses else None
@@ -167,11 +170,11 @@ class OutputStore:
             self._store.discard(ref.name)
 
     def delete_job(self, job_id: str, *, blocks: bool) -> None:
-        """Delete the blocks that only a running job needs. With ``blocks``, delete all of them."""
+        """Delete a job's temporary blocks, or all of its blocks if ``blocks`` is true."""
         self.delete([names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id))
 
     def delete(self, prefixes: Iterable[str]) -> None:
-        """Delete the blocks whose names begin like this."""
+        """Delete the blocks whose names start with any of the prefixes."""
         for prefix in prefixes:
             self._store.delete_prefix(prefix)
 

@@ -1,7 +1,7 @@
 """Limits the number and size of shuffle requests to each other node.
 
-A *link* is a lane (``dht/transport/threads.py``) with a window, which is adapted to the time that
-its requests take (``fetch_window.py``). All attempts of the node share the links.
+A *link* is the queue of requests to one node, together with a window that adapts to their response
+times (``fetch_window.py``). All attempts on this node share the links.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.runner.fetch_window import FetchWindow
 
 THREADS_MAX = 12
-"""The number of requests under way in all. Each holds one reply in memory."""
+"""Maximum number of requests in flight to all nodes. Each holds one response in memory."""
 
 
 WINDOWS_KEPT_MAX = 1024
 
 
 class ShuffleLinks:
-    """The links of one node. Safe to use from many threads. Its owner closes it after the
-    transport, which ends the requests that its threads wait for."""
+    """The shuffle links from this node to all others. Thread-safe.
+
+    The owner must close the transport first, which aborts the requests that the links' threads are
+    waiting for.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -31,30 +34,30 @@ class ShuffleLinks:
         )
 
     def run(self, node: Address, call: LaneCall) -> None:
-        """Run a call that sends a request to the node, in its turn. Dropped after :meth:`close`."""
+        """Queue a call that sends a request to the node. It is dropped after :meth:`close`."""
         self._lanes.run(node, call)
 
     def waiting(self, node: Address) -> int:
-        """How many calls wait for their turn."""
+        """Return the number of queued calls for the node."""
         return self._lanes.waiting(node)
 
     def bytes_max(self, node: Address) -> int:
-        """How many bytes to request from the node at a time."""
+        """Return the maximum size of the next request to the node."""
         with self._lock:
             return self._window(node).bytes_max
 
     def note_answer(self, node: Address, length_bytes: int, seconds: float) -> None:
-        """Note how long the answer to a request has taken."""
+        """Adjust the node's window to the time that a request took."""
         with self._lock:
             self._window(node).note_answer(length_bytes, seconds)
 
     def failed(self, node: Address, length_bytes: int) -> bool:
-        """Note that a request got no answer. Returns whether to repeat it with a smaller size."""
+        """Reset the node's window after a timeout. Return whether to retry a smaller request."""
         with self._lock:
             return self._window(node).failed(length_bytes)
 
     def close(self) -> None:
-        """Drop waiting calls, and return when the running ones have ended."""
+        """Discard the queued calls, and wait for the running calls to finish."""
         self._lanes.close()
 
     def _in_flight_max(self, node: Address) -> int:

@@ -1,8 +1,8 @@
 """Reports the state of a node's attempts to their masters.
 
-Reports are sent in batches (``dht/transport/peers.py``): while a master answers one batch, the next
-one collects. Each master also gets regular heartbeats with the progress of its attempts. A report
-that was not accepted is sent again with the next heartbeat.
+Reports are sent in batches (``dht/transport/batching.py``): while one batch is in flight, the next
+one accumulates. Each master also receives periodic heartbeats with the progress of its attempts. A
+report that was not accepted is resent with the next heartbeat.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from map_reduce.scheduling.runner.state import ExecutorState
 log = logging.getLogger("map_reduce.jobs.executor.reporter")
 
 FindMaster = Callable[[str], Steps[JobStatus | JobOver | None]]
-"""Ask a job's watchers about it. Returns None if no node knows the job."""
+"""Callback that queries a job's watchers. It returns None if no node knows the job."""
 
 
 class ReportPost(Protocol):
@@ -61,12 +61,12 @@ class ReportPost(Protocol):
 
 
 class MasterContact(NamedTuple):
-    """How an executor reaches the masters of jobs.
+    """The collaborators through which a task runner reaches the masters of its jobs.
 
     Attributes:
         post: sends reports to masters.
-        find_master: asks for the current master of a job whose master is silent.
-        is_over: whether a job is known to have ended.
+        find_master: looks up the current master of a job whose master is unresponsive.
+        is_over: returns whether a job is known to have finished.
     """
 
     post: ReportPost
@@ -75,11 +75,11 @@ class MasterContact(NamedTuple):
 
 
 class MasterReporter:
-    """Sends an executor's messages to masters. Safe to use from many threads.
+    """Sends a task runner's reports and heartbeats to masters. Thread-safe.
 
     Args:
-        state: the executor's state, which is used only while ``lock`` is held.
-        end_job: called with a job that has ended or is given up.
+        state: the task runner's state, which is only accessed with ``lock`` held.
+        end_job: called with the id of a job that has finished or been abandoned.
     """
 
     def __init__(
@@ -100,14 +100,16 @@ class MasterReporter:
         self._end_job = end_job
 
     def report_rest(self, order: StartAttempt, rest: Rest) -> None:
-        """Report that an attempt gives input records back, for other attempts."""
+        """Report that an attempt is returning unprocessed records for other attempts to map."""
         with self._lock:
             self._state.note_rest(order, rest)
         self._send_rests([order])
 
     def _send_rests(self, orders: Iterable[StartAttempt]) -> None:
-        """Report the input records that attempts gave back. A report that is refused is sent again
-        with the heartbeats and with the attempt's end."""
+        """Report the unprocessed records that these attempts have returned.
+
+        A rejected report is resent with the heartbeats and with the attempt's outcome.
+        """
         for order in orders:
             with self._lock:
                 report = self._state.rest_report(order, self._me.member)
@@ -123,8 +125,10 @@ class MasterReporter:
                 self._state.rest_reported(message)
 
     def report_pieces(self, attempts: Iterable[AttemptId]) -> None:
-        """Report the pieces that masters have not confirmed, in place of reports that still wait.
-        If a master does not accept them, they are sent again with the heartbeats."""
+        """Report the attempts' unacknowledged partial outputs, replacing any unsent reports.
+
+        If a master does not accept them, they are resent with the heartbeats.
+        """
         for attempt in attempts:
             with self._lock:
                 report = self._state.piece_report(attempt, self._me.member)
@@ -140,8 +144,10 @@ class MasterReporter:
                 self._state.pieces_reported(message)
 
     def report_ends(self, orders: Iterable[StartAttempt]) -> None:
-        """Report that attempts have ended. If a master does not accept a report, it is sent
-        again with the heartbeats."""
+        """Report the outcomes of finished attempts.
+
+        If a master does not accept a report, it is resent with the heartbeats.
+        """
         for order in orders:
             with self._lock:
                 report = self._state.report(order, self._me.member)
@@ -157,14 +163,18 @@ class MasterReporter:
                 self._state.reported(attempt, epoch)
             self.invite()
         elif isinstance(answer, JobOver):
-            # In a thread, since there can be much to delete.
+            # Clean up in another thread, because there can be a lot of data to delete.
             ended = partial(self._end_job, attempt.job_id)
             self._driver.start(ThreadGroup.STORERS, as_steps(ended))
-        else:  # NoJob: the master was restarted or has been superseded
+        else:
+            # For example, a master that has restarted or been superseded responds with NoJob.
             log.info("%s could not be reported yet: %s", attempt, answer)
 
     def invite(self, *, again: bool = False) -> None:
-        """Invite refused masters if there is room. A master that misses this asks again later."""
+        """If this node has free capacity, notify the masters whose orders it has rejected.
+
+        A master that misses the notification retries later anyway.
+        """
         with self._lock:
             invitations = self._state.invitations(self._me.member, again=again)
         for master, message in invitations:
@@ -173,9 +183,10 @@ class MasterReporter:
             self._post.flush()
 
     def send_heartbeats(self, in_pool: Iterable[Running]) -> Steps[None]:
-        """Send each master the unreported ends and the progress of its attempts here.
+        """Send each master its unreported outcomes and the progress of its attempts.
 
-        Masters without attempts here get one too: their answer tells the node if the job has ended.
+        Masters without attempts on this node get a heartbeat too, because the response says whether
+        the job has finished.
         """
         progress = {running.attempt: running for running in in_pool}
         with self._lock:
@@ -194,7 +205,8 @@ class MasterReporter:
         self._send_rests(with_rests)
         self.report_pieces(with_pieces)
         self.invite(again=True)
-        silent: dict[Address, ClusterError] = {}  # wait for each master only once in a round
+        # Remember unresponsive masters, so that each causes at most one timeout per round.
+        silent: dict[Address, ClusterError] = {}
         by_job: dict[str, list[Running]] = {}
         for order in orders:
             running = progress.get(order.attempt, Running(order.attempt, 0, 0))
@@ -225,7 +237,7 @@ class MasterReporter:
                 self._state.note_answer(job_id)
 
     def _look_up_master(self, job_id: str, problem: str, *, is_slow: bool = False) -> Steps[None]:
-        """Ask the watchers for the current master of a job. Give up after a long silence."""
+        """Ask the watchers for a job's current master. Abandon a job that stays unknown."""
         with self._lock:
             if not self._state.is_lookup_due(job_id, is_slow=is_slow):
                 return
@@ -238,7 +250,7 @@ class MasterReporter:
             self._end_job(job_id)
 
     def withdraw(self, master: Address, attempt: AttemptId) -> None:
-        """Drop the report of a stopped attempt, unless it has been sent."""
+        """Discard the report of a stopped attempt, unless it has already been sent."""
         self._post.withdraw(master, attempt)
 
     def close(self) -> None:

@@ -1,14 +1,15 @@
-"""Keeps what a node with a data folder has of running jobs over a restart.
+"""Preserves a node's work on running jobs across a restart, if the node has a data folder.
 
-**Map outputs** are written without ``fsync``, so a power cut can leave them with the right length
-and wrong bytes. After a start they are read once, in the background, and only those whose segments
-match their checksums are offered to masters. The others are deleted.
+**Map outputs** are written without ``fsync``, so a power failure can leave them with the right
+length but the wrong content. After a restart they are verified once, in the background. Outputs
+whose segments match their checksums are offered to masters, and the others are deleted.
 
-**Attempts** are noted in a file for each job, so that the job's report counts those that were lost
-with the node. The file is not synchronised either: a power cut can lose its last lines.
+**Attempts** are logged to one file per job, so that the job's report also counts the attempts that
+were lost with the node. This file is not synced either, so a power failure can lose its last lines.
 
-A job can have ended while the node was down. So the node asks the watchers of these jobs, and
-deletes what it has of a job that has ended, or that no node has known for ``UNKNOWN_S_MAX``.
+A job may have finished while the node was down. The node therefore queries the watchers of the
+restored jobs, and deletes a job's data if the job has finished or if no node has known it for
+``UNKNOWN_S_MAX``.
 """
 
 from __future__ import annotations
@@ -35,14 +36,17 @@ from map_reduce.util.fs import make_storage_error
 log = logging.getLogger("map_reduce.jobs.executor.restored")
 
 UNKNOWN_S_MAX = 300.0
-"""Long enough for the machines of a cluster to come up one after another."""
+"""Time after which the restored data of a job that no node knows is deleted.
+
+It is long enough for the machines of a cluster to boot one after another.
+"""
 
 ATTEMPTS_TOLD_MAX = 20_000
-"""A master is told only of the latest attempts. Its ledger has the earlier ones."""
+"""Maximum number of recent attempts to report to a master. Its ledger has the earlier ones."""
 
 
 class AttemptLog(Protocol):
-    """Notes the attempts that a node accepts. Safe to use from many threads."""
+    """A persistent log of the attempts that a node has accepted. Thread-safe."""
 
     def read(self) -> list[AttemptId]: ...
 
@@ -58,7 +62,7 @@ class DiskAttemptLog:
         self._folder = folder
 
     def read(self) -> list[AttemptId]:
-        """Return the attempts of all jobs, without damaged lines. Raises ConfigError."""
+        """Return the attempts of all jobs, skipping damaged lines. Can raise ConfigError."""
         attempts = []
         try:
             for path in [*self._folder.iterdir()] if self._folder.exists() else []:
@@ -79,15 +83,18 @@ class DiskAttemptLog:
         try:
             os.makedirs(self._folder, mode=0o700, exist_ok=True)
             with open(self._folder / attempt.job_id, "ab", buffering=0) as file:
-                file.write(b"\n" + msgspec.json.encode(attempt))  # the last line can be torn
-        except OSError as error:  # only a metric of the report depends on it
+                # Start with a newline, because the previous line may have been only partly written.
+                file.write(b"\n" + msgspec.json.encode(attempt))
+        except OSError as error:
+            # This is not fatal, because only a statistic in the job's report depends on the log.
             log.info("%s could not be recorded in %s: %s", attempt, self._folder, error)
 
     def delete(self, job_id: str) -> None:
         try:
             if names.is_job_id(job_id):
                 discard_file(self._folder / job_id)
-        except OSError as error:  # the next start tries again
+        except OSError as error:
+            # The node tries again after its next restart.
             log.info("the attempts of job %s could not be deleted: %s", job_id, error)
 
 
@@ -106,11 +113,11 @@ class _RestoredJob(msgspec.Struct):
 
 
 class RestoredJobs:
-    """The work on jobs that a node has found at its start. Safe to use from many threads.
+    """The work on jobs that a node found on its disk at startup. Thread-safe.
 
     Args:
         outputs: the names of the map outputs in the store.
-        now_s: monotonic seconds.
+        now_s: returns the monotonic time in seconds.
     """
 
     def __init__(
@@ -138,11 +145,11 @@ class RestoredJobs:
         return not self._jobs
 
     def note_attempt(self, attempt: AttemptId) -> None:
-        """Note an accepted attempt for the node's next start."""
+        """Log an accepted attempt, so that the node still knows about it after a restart."""
         self._log.add(attempt)
 
     def describe(self, job_id: str, stage: int) -> RestoredWork:
-        """Return what a master has to know of the node's earlier work on a stage."""
+        """Return the outputs and attempts of a stage that this node has from before its restart."""
         with self._lock:
             job = self._jobs.get(job_id)
             if job is None:
@@ -157,16 +164,18 @@ class RestoredJobs:
         return RestoredWork(outputs, begun, is_complete)
 
     def forget(self, job_id: str) -> None:
-        """Forget an ended job. The caller deletes its map outputs."""
+        """Forget a finished job. The caller deletes its map outputs."""
         with self._lock:
             self._jobs.pop(job_id, None)
         self._log.delete(job_id)
 
     def look_after(self, masters: MasterContact, is_served: Callable[[str], bool]) -> Steps[None]:
-        """Check map outputs, and delete those of ended jobs. Only one thread runs these steps.
+        """Verify the restored map outputs, and delete those of finished or unknown jobs.
+
+        Only one thread may run these steps.
 
         Args:
-            is_served: whether the node works for a job now.
+            is_served: returns whether the node is currently working on a job.
         """
         with self._lock:
             jobs = dict(self._jobs)
@@ -200,10 +209,10 @@ class RestoredJobs:
 
 
 def check_segments(store: BlockStore, name: str) -> None:
-    """Check that a map output consists of segments that match their checksums.
+    """Verify that all segments of a map output match their checksums.
 
     Raises:
-        BlockCorruptError, BlockMissingError, OSError: it cannot be used.
+        BlockCorruptError, BlockMissingError, OSError: the map output is unusable.
     """
     position, (_, size_bytes) = 0, store.read(name, 0, 0)
     while position < size_bytes:

@@ -1,8 +1,9 @@
-"""Keeps reported outcomes for the job's next master.
+"""Retains reported outcomes in case the job's next master needs them.
 
-A master can die after it accepted a report and before the ledger contains it. Then the next
-master asks for what is not in the ledger, and the report is sent again. A ledger is written
-within about a second, so only recent outcomes are ever needed. So the oldest are dropped first.
+A master can die after it has accepted a report but before it has written it to the ledger. The next
+master then asks for the outcomes that are missing from the ledger, and the report is resent. The
+ledger is written within about a second, so only recent outcomes are ever needed, and the oldest are
+evicted first.
 """
 
 from __future__ import annotations
@@ -22,13 +23,22 @@ NO_FUNCTIONS = Functions(b"", None, b"")
 
 
 class _Kept(NamedTuple):
-    order: StartAttempt  # without its work and functions
-    end: int | None  # the input record before which it ends; None: the end of its split
-    outcome: bytes  # encoded, since a tuple of thousands of sizes is much smaller so
+    """A reported outcome that may have to be reported again.
+
+    Attributes:
+        order: the attempt's order, without its work and functions.
+        end: the exclusive end of the attempt's records, or None for the end of its split.
+        outcome: the outcome in encoded form, which takes far less memory than a tuple of thousands
+            of sizes.
+    """
+
+    order: StartAttempt
+    end: int | None
+    outcome: bytes
 
 
 class KeptOutcomes:
-    """Keeps reported outcomes. Not thread-safe: its owner holds a lock."""
+    """A size-limited store of reported outcomes. Not thread-safe: the owner must hold a lock."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[AttemptId, _Kept] = OrderedDict()
@@ -41,7 +51,7 @@ class KeptOutcomes:
         return attempt in self._kept
 
     def keep(self, order: StartAttempt, end: int | None, outcome: Outcome) -> None:
-        """Keep a reported outcome, and the part of its order that is needed to report it again."""
+        """Retain a reported outcome, with the part of its order that is needed to resend it."""
         bare = msgspec.structs.replace(order, work=CheckWork(), functions=NO_FUNCTIONS)
         encoded = msgspec.msgpack.encode(outcome)
         self._kept[order.attempt] = _Kept(bare, end, encoded)
@@ -50,7 +60,7 @@ class KeptOutcomes:
             self._drop(next(iter(self._kept)))
 
     def take(self, job_id: str) -> list[tuple[StartAttempt, int | None, Outcome]]:
-        """Remove and return all kept outcomes of a job."""
+        """Remove and return all retained outcomes of a job."""
         taken = []
         for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
             kept = self._drop(attempt)
@@ -61,7 +71,7 @@ class KeptOutcomes:
         return taken
 
     def forget(self, job_id: str) -> None:
-        """Drop all kept outcomes of a job."""
+        """Discard all retained outcomes of a job."""
         for attempt in [attempt for attempt in self._kept if attempt.job_id == job_id]:
             self._drop(attempt)
 

@@ -1,4 +1,4 @@
-"""Keeps the pieces of a running attempt, since a next master can need them again."""
+"""Retains a running attempt's partial outputs, in case the job's next master needs them."""
 
 from __future__ import annotations
 
@@ -6,21 +6,23 @@ from map_reduce.messages import MapOutput, get_piece_span
 
 
 class KeptPieces:
-    """The stored pieces of one attempt. Not thread-safe: its owner holds a lock.
+    """The stored partial outputs of one attempt. Not thread-safe: the owner must hold a lock.
 
     Args:
         first: the attempt's first record.
 
     Attributes:
-        in_order: those that follow one another from that record on. A piece can be stored before
-            an earlier one.
+        in_order: the contiguous partial outputs that start at ``first``. Outputs can be stored out
+            of order, and are only added here once all earlier ones are present.
     """
 
     def __init__(self, first: int) -> None:
         self.in_order: list[MapOutput] = []
         self._next = first
         self._early: dict[int, MapOutput] = {}
-        self._confirmed = 0, 0  # an epoch, and the record before which its master has all pieces
+        # This is (epoch, end): the master of that epoch has acknowledged all outputs up to the
+        # record ``end``.
+        self._confirmed = 0, 0
 
     def add(self, piece: MapOutput) -> None:
         self._early[get_piece_span(piece).first] = piece
@@ -29,11 +31,11 @@ class KeptPieces:
             self._next = get_piece_span(following).end
 
     def unconfirmed(self, epoch: int) -> tuple[MapOutput, ...]:
-        """Return the pieces that the master of this epoch is not known to have."""
+        """Return the partial outputs that the master of this epoch has not acknowledged."""
         return tuple(
             piece for piece in self.in_order if (epoch, get_piece_span(piece).end) > self._confirmed
         )
 
     def confirm(self, epoch: int, last: MapOutput) -> None:
-        """Note that the master of an epoch has all pieces up to this one."""
+        """Record that the master of an epoch has received all partial outputs up to ``last``."""
         self._confirmed = max(self._confirmed, (epoch, get_piece_span(last).end))

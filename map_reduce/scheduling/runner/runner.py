@@ -1,17 +1,17 @@
-"""Runs the attempts that masters send to this node.
+"""Implements the task runner, which runs the attempts that masters send to this node.
 
-An attempt goes through these stages::
+An attempt goes through these states::
 
     StartAttempt ──▶ accepted ──▶ fetching ──▶ queued or running ──▶ storing ──▶ reported
-       handler                    a thread     the worker pool       a thread    the post
+       handler                    a thread     the worker pool       a thread    the sender
 
-*Fetching* copies an attempt's input into local files (``fetch.py``): blocks of the ring, and for a
-reduce task the map outputs of other nodes. It happens before the attempt takes a slot, so slots
-never wait for the network. *Storing* makes the output available (``output_store.py``). Then the
-attempt's end is *reported* to its master (``reporter.py``). ``state.py`` decides which orders are
-accepted and which reports are due.
+*Fetching* copies an attempt's input into local files (``fetch.py``): blocks from the ring and, for
+a reduce task, the map outputs of other nodes. It happens before the attempt takes a slot, so that
+slots never wait for the network. *Storing* makes the output available to its readers
+(``output_store.py``). The attempt's outcome is then *reported* to its master (``reporter.py``).
+``state.py`` decides which orders are accepted and which reports are due.
 
-Slow work is written as steps (``scheduling/effects.py``), so the simulator of jobs can run this
+Slow work is written as steps (``scheduling/effects.py``), so that the job simulator can run this
 code too.
 """
 
@@ -86,17 +86,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("map_reduce.jobs.executor.executor")
 
 JOURNALS_WAIT_S = 3.0
-"""How long a node that closes, or a next attempt, waits for the journals of a stopped attempt."""
+"""Time that a closing node or a new attempt waits for a stopped attempt's journal uploads."""
 
 
 class ExecutorSettings(NamedTuple):
-    """The settings of an executor.
+    """The settings of a task runner.
 
     Attributes:
-        attempts_max: how many attempts the node accepts at a time; it answers Busy to more.
-        give_up_s: the node gives up a job after no node has known it for this long.
-        alone: whether this node keeps all data itself and will always be alone. Then small work is
-            done without another thread.
+        attempts_max: the number of concurrent attempts above which the node responds with Busy.
+        give_up_s: the node abandons a job once no node has known it for this long.
+        alone: whether this is a standalone node, which stores all data itself and never has peers.
+            If so, small operations run in the calling thread.
     """
 
     attempts_max: int
@@ -105,11 +105,11 @@ class ExecutorSettings(NamedTuple):
 
 
 class ExecutorObservers(msgspec.Struct, frozen=True):
-    """The parts of a node that follow the work of its executor.
+    """The node components that observe the task runner's work.
 
     Attributes:
-        printed: keeps the lines that user code prints.
-        totals: adds up the work of attempts.
+        printed: stores the lines that user code prints.
+        totals: accumulates statistics about the attempts.
         on_verdict: called with a check's id when its verdict is ready.
     """
 
@@ -119,14 +119,15 @@ class ExecutorObservers(msgspec.Struct, frozen=True):
 
 
 class Executor:
-    """Runs the attempts of one node. Safe to use from many threads.
+    """The task runner, which runs the attempts that masters send to one node. Thread-safe.
 
     Args:
-        driver: runs slow steps. It is closed with this object, as are the fetcher and the post.
-        fetching: creates the object that fetches inputs.
-        cache: for jobs that use one.
-        journals: returns those of calls, for jobs that have any.
-        restored: keeps work over restarts, if the node has a data folder.
+        driver: runs slow steps. Closing the task runner closes the driver, the fetcher and the
+            report sender.
+        fetching: a factory for the input fetcher.
+        cache: the cache store, for jobs that use the cache.
+        journals: returns the call journals, for jobs that have any.
+        restored: preserves work across restarts. Only set if the node has a data folder.
     """
 
     def __init__(
@@ -158,8 +159,9 @@ class Executor:
         self._totals = observers.totals
         self._alone = settings.alone
         self._fetcher = fetching(self._is_wanted)
-        self._lock = threading.Lock()  # guards the state, the uploads of journals, and the answers
-        self._answers: dict[tuple[str, int], StageAnswers] = {}  # by job and stage
+        # The lock protects ``_state``, ``_uploads`` and ``_answers``.
+        self._lock = threading.Lock()
+        self._answers: dict[tuple[str, int], StageAnswers] = {}  # keyed by job id and stage
         self._uploads: WeakValueDictionary[AttemptId, EntryUploads] = WeakValueDictionary()
         self._state = ExecutorState(
             now_s=clock.now_s,
@@ -177,7 +179,7 @@ class Executor:
         )
 
     def handle_orders(self, message: OrderAttempts) -> Message:
-        """Answer a batch of orders from a master."""
+        """Execute a batch of orders from masters, and return the responses."""
         return answer_each(message.orders, self._handle_order)
 
     def _handle_order(self, order: Order) -> Answer:
@@ -186,7 +188,7 @@ class Executor:
         return self.start(order) if isinstance(order, StartAttempt) else self.stop(order)
 
     def start(self, order: StartAttempt) -> Answer:
-        """Accept an attempt and begin it, or refuse it."""
+        """Accept and start an attempt, or reject it."""
         if full := self._outputs.no_room():
             return No(full)
         with self._lock:
@@ -206,7 +208,7 @@ class Executor:
         return answer
 
     def adopt(self, message: AdoptJob) -> Message:
-        """Continue for a new master. Report again what is not in its ledger."""
+        """Switch a job to its new master, and resend the outcomes that its ledger is missing."""
         with self._lock:
             answer, again = self._state.adopt(message)
         if again:
@@ -218,7 +220,7 @@ class Executor:
         return answer
 
     def restored_work(self, message: GetRestoredWork | AdoptJob) -> RestoredWork:
-        """Return what this node has of a job from before its start."""
+        """Return the work on a job that this node has kept from before its restart."""
         if self._restored is None:
             return RestoredWork()
         return self._restored.describe(message.job_id, message.stage)
@@ -232,7 +234,7 @@ class Executor:
         return self._restored is not None and not self._restored.is_empty
 
     def look_after_restored(self) -> Steps[None]:
-        """Check the map outputs from before this node's start, and delete those of ended jobs."""
+        """Verify the map outputs from before a restart, and delete those of finished jobs."""
         if self._restored is not None:
             yield from self._restored.look_after(self._masters, self._is_served)
 
@@ -257,12 +259,13 @@ class Executor:
         return Done()
 
     def allow(self, order: AllowCalls) -> Answer:
-        """Pass an allowance on to its attempt, unless that has ended."""
+        """Forward a quota update to its attempt, unless the attempt has finished."""
         with self._lock:
             refusal = self._state.check_epoch(order)
             link = self._state.call_links.get(order.attempt)
             if order.has_idle_slots and refusal is None and order.attempt in self._state.orders:
-                self._state.sharing.add(order.attempt)  # its slot looks after each report
+                # The attempt's slot checks this set after each progress report.
+                self._state.sharing.add(order.attempt)
         if refusal is not None:
             return refusal
         if link is not None:
@@ -270,7 +273,7 @@ class Executor:
         return Done()
 
     def end_job(self, job_id: str, *, blocks: bool) -> None:
-        """Stop the job's attempts and delete what this node keeps for it."""
+        """Stop a job's attempts, and delete this node's data for the job."""
         with self._lock:
             self._state.end_job(job_id)
             ended = [self._answers.pop(key) for key in list(self._answers) if key[0] == job_id]
@@ -284,7 +287,7 @@ class Executor:
         self._reporter.invite()
 
     def stop_calls(self) -> None:
-        """Stop all attempts that make calls, and wait until their answers are stored."""
+        """Stop all attempts that make calls, and wait until their call results are stored."""
         with self._lock:
             attempts = list(self._state.call_links)
             for attempt in attempts:
@@ -294,7 +297,7 @@ class Executor:
         self._await_journals()
 
     def _await_journals(self) -> None:
-        """Wait until the last answers of stopped attempts are stored."""
+        """Wait until the last call results of stopped attempts are stored."""
         with self._lock:
             running = self._state.call_links
             stopped = [each for each in self._uploads.items() if each[0] not in running]
@@ -306,7 +309,7 @@ class Executor:
                 return
 
     def delete_stage_data(self, message: DeleteStageData) -> Message:
-        """Delete what this node keeps of stages that no later stage needs."""
+        """Delete this node's copy of stage data that no later stage needs."""
         prefixes = names.stage_prefixes(message.job_id, message.shuffles, message.outputs)
         self._pool.forget_outputs(prefixes)
         self._outputs.delete(prefixes)
@@ -332,7 +335,7 @@ class Executor:
             return self._state.is_wanted(order)
 
     def _local_input(self, order: StartAttempt) -> LocalInput | None:
-        """The input of an attempt, or None if something has to be fetched."""
+        """Return an attempt's input if it is all available locally, and otherwise None."""
         work = order.work
         if not isinstance(work, MapWork | WholeWork) or get_split_block(work.split) is not None:
             return None
@@ -347,12 +350,15 @@ class Executor:
 
     def _fetch_and_submit(self, order: StartAttempt) -> Steps[None]:
         if isinstance(order.work, MapWork) and order.work.calls is not None:
-            self._await_journals()  # of a run that was cancelled a moment ago
+            # A run that was cancelled a moment ago may still be storing results that this attempt
+            # can reuse.
+            self._await_journals()
         try:
             local = yield from self._fetcher.fetch(order)
             if (answers := self._open_answers(order)) is not None:
                 local = local._replace(has_answers=answers.has_any())
-        except Exception as error:  # noqa: BLE001  # the master must learn of it
+        except Exception as error:  # noqa: BLE001
+            # Every error must be reported, because the master is waiting for an outcome.
             yield from self._finish(
                 order, fetch_failure(self._me.member.address, order, error), None
             )
@@ -363,7 +369,7 @@ class Executor:
             self._fetcher.forget(order.attempt)
 
     def _open_answers(self, order: StartAttempt) -> StageAnswers | None:
-        """Return the cached answers of an attempt's stage, if it makes calls and has a cache."""
+        """Return the cached call results for an attempt's stage, or None if it caches no calls."""
         calls = order.work.calls if isinstance(order.work, MapWork) else None
         if calls is None or not calls.limits.cache_key or self._journals is None:
             return None
@@ -424,12 +430,13 @@ class Executor:
                         self._uploads[order.attempt] = uploads
                 assignment.ended = lambda *end: uploads.when_stored(partial(ended, *end))
             self._pool.submit(assignment)
-        except Exception as error:  # noqa: BLE001  # the master must learn of it
+        except Exception as error:  # noqa: BLE001
+            # Every error must be reported, because the master is waiting for an outcome.
             failed = fetch_failure(self._me.member.address, order, error)
             self._driver.start(ThreadGroup.STORERS, self._finish(order, failed, None))
 
     def _give_back(self, order: StartAttempt, rest: Rest) -> None:
-        """Report the records that an attempt leaves to other tasks, which need its split too."""
+        """Report the records that an attempt leaves to other tasks, and share its split."""
         self._fetcher.share_split(order)
         self._reporter.report_rest(order, rest)
 
@@ -438,14 +445,14 @@ class Executor:
             return order.attempt in self._state.sharing
 
     def _keep_lines(self, order: StartAttempt, lines: Sequence[WrittenLine]) -> None:
-        """Keep what an attempt has printed, unless it is a probe, which only repeats lines."""
+        """Store an attempt's printed lines, unless it is a probe, which only repeats lines."""
         if order.skipping is None or not order.skipping.probe:
             self._printed.add(order.attempt.job_id, lines)
 
     def _entry_storer(
         self, order: StartAttempt, answers: StageAnswers | None
     ) -> Callable[[str, Path], object] | None:
-        """Return what stores the files that an attempt hands over while it runs, if it has any."""
+        """Return a callback that stores a running attempt's files, or None if it produces none."""
         work = order.work
         store = self._cache
         if not isinstance(work, MapWork):
@@ -465,7 +472,7 @@ class Executor:
         return lambda file_name, path: store.put(*locate(file_name), path, owner)
 
     def _store_piece(self, order: StartAttempt, files: PieceFiles) -> Steps[None]:
-        """Store a piece of a running attempt, and report it. If that fails, the attempt does."""
+        """Store and report a running attempt's partial output. On error, fail the attempt."""
         if not self._is_wanted(order):
             _delete_files(*files)
             return
@@ -490,14 +497,15 @@ class Executor:
     def _store(
         self, order: StartAttempt, outcome: Outcome, output: OutputData, bad_records: Path | None
     ) -> Steps[Outcome]:
-        """Store an output. Returns the outcome with the names of its blocks, or a failure."""
+        """Store an output, and return the outcome with its block names, or else a failure."""
         try:
             outcome = yield from self._outputs.put(order, outcome, output)
             if bad_records is not None:
                 outcome = yield from self._outputs.put_bad_records(
                     order.attempt, outcome, bad_records
                 )
-        except Exception as error:  # a full disk or a defect: the master must learn of it
+        except Exception as error:
+            # Whether the cause is a full disk or a bug, the master must receive an outcome.
             if not isinstance(error, MapReduceError | OSError):
                 log.exception("the output of %s could not be kept", order.attempt)
             return self._storing_failure(error)
@@ -515,7 +523,7 @@ class Executor:
         output: OutputData,
         bad_records: Path | None = None,
     ) -> Steps[None]:
-        """Store the output of an ended attempt, and report its end."""
+        """Store the output of a finished attempt, and report its outcome."""
         self._fetcher.forget(order.attempt)
         if not self._is_wanted(order):
             _delete_files(output, bad_records)
@@ -530,7 +538,8 @@ class Executor:
         with self._lock:
             self._state.ended(order, outcome)
             was_stopped = order.attempt not in self._state.orders
-        if was_stopped:  # the job's blocks may have been deleted just before these came
+        # The job's blocks may have been deleted just before these were stored, so discard them.
+        if was_stopped:
             self._outputs.discard(outcome)
         self._totals.attempt_ended(order.attempt.phase, outcome)
         self._reporter.report_ends([order])
@@ -540,7 +549,8 @@ class Executor:
             self._state.orders.clear()
         self._fetcher.close()
         self._driver.close()
-        self._answers.clear()  # the next run merges their small files
+        # Skip merging the small files of call results. The next run does that.
+        self._answers.clear()
         self._reporter.close()
 
 

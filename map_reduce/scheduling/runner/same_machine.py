@@ -1,13 +1,13 @@
-"""Reads the map outputs of other nodes on this machine in place.
+"""Reads the map outputs of other nodes on this machine directly from their files.
 
-Nodes on loopback are on one machine. Without certificates they also belong to one user, who can
-read all their files; with certificates that is not certain. So a node asks another one on
-loopback for its files: the path of each, and its device, inode and size. It makes a hard link to
-the file in the attempt's own folder, and checks that the link is the expected file, a plain file,
-and owned by this user. If any of that fails (another user, a container's own file system, another
-disk, a deleted file), the node requests the bytes as from any other node.
+Nodes on loopback addresses share a machine. Without certificates they also belong to the same user,
+who can read all their files; with certificates that is not guaranteed. A node therefore asks a
+loopback peer for the path, device, inode and size of each file. It creates a hard link to the file
+in the attempt's own folder, and verifies that the link is the expected file, is a regular file, and
+is owned by this user. If any of that fails (because of another user, a container's file system,
+another disk or a deleted file), the node fetches the data as it would from any other node.
 
-The link keeps the file's bytes until the attempt has ended, even if the other node deletes the
+The hard link preserves the data until the attempt has finished, even if the other node deletes the
 file or dies.
 """
 
@@ -25,16 +25,16 @@ from map_reduce.messages.local_files import LocalSource
 from map_reduce.system.files import discard_file, user_id
 
 FILE_BYTES_MIN = 64 << 10
-"""Smaller parts of a map output are cheaper to request together with others."""
+"""Minimum size of a source that is hard-linked. Smaller ones are cheaper to fetch in bulk."""
 
 
 def link_local_sources(
     peers: Peers, work: ReduceWork, numbers: Iterable[int], make_folder: Callable[[], Path]
 ) -> dict[int, LocalSource]:
-    """Link those of the given sources that can be read in place.
+    """Hard-link the sources that can be read directly, and return them by source number.
 
     Args:
-        numbers: numbers of sources on other nodes.
+        numbers: the numbers of the sources that are on other nodes.
         make_folder: creates the folder for the links.
     """
     if not peers.member.address.is_loopback:
@@ -51,7 +51,8 @@ def link_local_sources(
             message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in batch))
             try:
                 files = peers.request(work.nodes[place], message, FilePlaces).files
-            except ClusterError:  # its bytes are requested instead, with a longer timeout
+            except ClusterError:
+                # Fall back to fetching the data, which has a longer timeout.
                 break
             for number, file in zip(batch, files, strict=False):
                 _, _, offset, length_bytes = work.rows[number]
@@ -64,11 +65,12 @@ def link_local_sources(
 
 
 def _is_linked(file: FilePlace, name: Path) -> bool:
-    """Make ``name`` a hard link to the file. Returns whether it is the expected file."""
+    """Create a hard link to the file at ``name``, and return whether it is the expected file."""
     try:
         os.link(file.path, name, follow_symlinks=False)
         link_stat = os.lstat(name)
-    except (OSError, ValueError):  # ValueError: no file can have this name
+    except (OSError, ValueError):
+        # A ValueError means that the path is not a valid file name.
         return False
     if (
         stat.S_ISREG(link_stat.st_mode)

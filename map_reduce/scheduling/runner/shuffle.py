@@ -1,19 +1,19 @@
-"""Fetches map outputs for the attempts that reduce them.
+"""Fetches map outputs for reduce attempts.
 
-Map outputs of this node are read from its own files or memory. Those of other nodes on the same
-machine are read in place (``same_machine.py``). All others come over the network, as
-:class:`FetchPlan` plans it:
+This node's map outputs are read from its own files or memory. Those of other nodes on the same
+machine are read through hard links (``same_machine.py``). All others are fetched over the network,
+following a :class:`FetchPlan`:
 
-    attempt's thread ── plan ──▶ requests over links, side by side ──▶ other nodes' map outputs
-          waits  ◀── complete, or lost ──  their threads write into the attempt's file
+    attempt's thread ── plan ──▶ concurrent requests over links ──▶ other nodes' map outputs
+          waits  ◀── complete, or lost ──  the links' threads write into the attempt's file
 
-- **One limit for the node.** Up to three requests are under way to each other node, for all
-  attempts together, or fewer if they take long. The total is limited too (``peer_limits.py``).
-- **Fairness.** An attempt has one or a few places in the queue for each node that it needs, and
-  goes to the end of the queue with each request. So attempts share links evenly.
-- **Waiting.** Attempts' threads wait for the links' threads, which wait only for other nodes,
-  with a deadline. An attempt that has failed or is no longer wanted sends no more requests, and
-  its thread stops waiting even if requests are under way: their answers are dropped.
+- **Node-wide limits.** All attempts together have up to three requests in flight to each other
+  node, or fewer if responses are slow. The total is limited too (``peer_limits.py``).
+- **Fairness.** An attempt has one or a few entries in the queue of each node that it needs, and an
+  entry moves to the back of the queue after each request. Attempts thus share the links evenly.
+- **Waiting.** Attempts' threads wait for the links' threads, which wait only for other nodes, with
+  a deadline. An attempt that has failed or is no longer needed sends no more requests. Its thread
+  stops waiting even if requests are in flight, and their responses are discarded.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from map_reduce.scheduling.runner.shuffle_plan import FetchPlan, FetchRequest
 from map_reduce.system.files import open_descriptor, write_at
 
 SOURCES = "sources"
-"""The name of the file with all fetched sources of an attempt."""
+"""Name of the file that holds all fetched sources of a reduce attempt."""
 
 
 class LostSource(MapReduceError):
@@ -57,16 +57,16 @@ class LostSource(MapReduceError):
 
 
 class _SilentSource(LostSource):
-    """A map output cannot be fetched because its node has not answered for long."""
+    """A map output cannot be fetched because the request to its node timed out."""
 
 
 class ShuffleClient:
-    """Fetches map outputs for the attempts of one node. Safe to use from many threads.
+    """Fetches map outputs for the attempts of one node. Thread-safe.
 
     Args:
-        links: their owner closes them.
-        wanted: whether an attempt is still wanted.
-        now_s: monotonic seconds.
+        links: the links to other nodes. The caller closes them.
+        wanted: returns whether an attempt is still needed.
+        now_s: returns the monotonic time in seconds.
     """
 
     def __init__(
@@ -89,15 +89,15 @@ class ShuffleClient:
     def fetch(
         self, order: StartAttempt, work: ReduceWork, make_folder: Callable[[], Path]
     ) -> tuple[LocalSource, ...]:
-        """Fetch the work's sources. Returns their places in local files, in the work's order.
+        """Fetch a reduce task's sources, and return their local file ranges in the same order.
 
         Args:
-            make_folder: creates the folder for one file with all fetched data, since creating many
-                files is slow. Called only if there is such data.
+            make_folder: creates the folder for the fetched data, and is only called if there is
+                any. All data goes into one file, because creating many files is slow.
 
         Raises:
             LostSource: a source cannot be fetched.
-            Refused: the attempt is no longer wanted.
+            Refused: the attempt is no longer needed.
             OSError: the file cannot be written.
         """
         local: dict[int, LocalSource] = {}
@@ -119,7 +119,8 @@ class ShuffleClient:
         if small or elsewhere:
             path = make_folder() / SOURCES
             at = 0
-            with open(path, "wb") as file:  # buffered, so that a short write raises an error
+            # Use a buffered file, which raises an error instead of writing only part of the data.
+            with open(path, "wb") as file:
                 for number, data in small.items():
                     file.write(data)
                     local[number] = LocalSource(path, at, len(data))
@@ -131,14 +132,14 @@ class ShuffleClient:
         return tuple(local[number] for number in range(len(work.rows)))
 
     def stop(self, is_selected: Callable[[AttemptId], bool]) -> None:
-        """Stop fetching for some attempts, which are no longer wanted."""
+        """Abort the fetches of the attempts for which ``is_selected`` returns true."""
         with self._lock:
             stopped = [fetch for fetch in self._fetches if is_selected(fetch.order.attempt)]
         for fetch in stopped:
             fetch.fail(Refused("the attempt was cancelled"))
 
     def close(self) -> None:
-        """Stop all fetching and refuse later requests. Does not wait for requests under way."""
+        """Abort all fetches and reject new ones, without waiting for requests in flight."""
         self._closed = True
         self.stop(lambda attempt: True)
 
@@ -150,7 +151,9 @@ class ShuffleClient:
             closed = self._closed
             self._fetches.add(fetch)
         try:
-            if closed or not self._wanted(fetch.order):  # from here on stop() finds it
+            # Check only after the fetch is registered, so that a concurrent stop() cannot be
+            # missed.
+            if closed or not self._wanted(fetch.order):
                 raise Refused("the attempt was cancelled")
             for node in plan.nodes:
                 places = min(IN_FLIGHT_MAX, plan.runs(node, self._links.bytes_max(node)))
@@ -162,7 +165,7 @@ class ShuffleClient:
                 self._fetches.discard(fetch)
 
     def _fetch_run(self, fetch: _ShuffleFetch, node: Address) -> bool:
-        """Fetch one run. Returns whether to fetch another."""
+        """Fetch the next byte range from a node, and return whether to fetch another."""
         try:
             run = fetch.take(node, self._links.bytes_max(node))
             if run is None:
@@ -177,16 +180,17 @@ class ShuffleClient:
                 fetch.put_back(run)
             else:
                 fetch.write(run, data)
-        except Exception as error:  # noqa: BLE001  # the attempt's thread waits
+        except Exception as error:  # noqa: BLE001
+            # Every error must fail the fetch, because the attempt's thread is waiting for it.
             fetch.fail(error)
             return False
         return True
 
     def _request_run(self, plan: FetchPlan, run: FetchRequest) -> bytes | None:
-        """Request a run. Returns its bytes, or None if it must be requested again in smaller runs.
+        """Send a fetch request. Return its data, or None if it must be retried in smaller parts.
 
         Raises:
-            LostSource: a source in the run, or the node, cannot be reached.
+            LostSource: a requested source is missing, or the node is unreachable.
         """
         length_bytes = run.length_bytes
         begun_s = self._now_s()
@@ -219,8 +223,10 @@ class ShuffleClient:
         return reply.data
 
     def _fail_waiting_fetches(self, silent: _SilentSource, node: Address, begun_s: float) -> None:
-        """Also fail the attempts that have waited in the silent node's queue since the request
-        began. Otherwise each would find out in turn, after the same wait."""
+        """Fail the other fetches that were queued for a node during a request that timed out.
+
+        Otherwise each of them would run into the same timeout, one after another.
+        """
         with self._lock:
             waiting = [fetch for fetch in self._fetches if fetch.since_s <= begun_s]
         for fetch in waiting:
@@ -228,7 +234,7 @@ class ShuffleClient:
 
 
 class _ShuffleFetch:
-    """The sources that are fetched for one attempt, until they are complete or one fails."""
+    """One attempt's fetch of remote sources, which runs until all are complete or one fails."""
 
     def __init__(self, order: StartAttempt, plan: FetchPlan, path: Path, since_s: float) -> None:
         self.order = order
@@ -240,7 +246,7 @@ class _ShuffleFetch:
         self._error: Exception | None = None
 
     def take(self, node: Address, bytes_max: int) -> FetchRequest | None:
-        """The next run to request from the node, or None if there is none."""
+        """Return the next request to send to the node, or None if there is none."""
         with self._lock:
             return None if self._over.is_set() else self.plan.take(node, bytes_max)
 
@@ -249,10 +255,10 @@ class _ShuffleFetch:
             self.plan.put_back(run)
 
     def write(self, run: FetchRequest, data: bytes) -> None:
-        """Write a run's bytes.
+        """Write the data of a response to the attempt's file.
 
-        The file is opened for each write, and only while the attempt waits. So no file stays open
-        afterwards, and nothing is written to a file that belongs to another attempt by then.
+        The file is opened for each write, and only while the attempt is waiting. This way no file
+        is left open, and nothing is written to a file that meanwhile belongs to another attempt.
         """
         if self._over.is_set():
             return
@@ -271,20 +277,20 @@ class _ShuffleFetch:
                 self._over.set()
 
     def fail(self, error: Exception) -> None:
-        """End the fetch, as a source is lost or not wanted. Only the first reason counts."""
+        """Abort the fetch with an error. Only the first error is kept."""
         with self._lock:
             if not self._over.is_set():
                 self._error = error
                 self._over.set()
 
     def fail_waiting_for(self, node: Address, cause: LostSource) -> None:
-        """Fail if something still has to be requested from this node."""
+        """Abort the fetch if it still has data to request from this node."""
         run = self.take(node, 1) if node in self.plan.nodes else None
         if run is not None:
             self.fail(LostSource(self.plan.source(run.parts[0].number), cause))
 
     def wait(self) -> None:
-        """Return when everything is there. Raises the reason if fetching has failed."""
+        """Wait until all data has been written, or raise the error that aborted the fetch."""
         self._over.wait()
         if self._error is not None:
             raise self._error

@@ -1,22 +1,20 @@
 """Plans the requests that fetch the map outputs for a reduce task.
 
-A reduce task reads a range of every map output. So it has as many *sources* as there are map
-tasks, on all nodes that have run some. It reads the sources of its own node in place. All
-others are copied into one local file. Its layout is free, since the reader gets the place of
-each source::
+A reduce task reads a range of every map output, so it has one *source* per map task, spread over
+all nodes that ran map tasks. Sources on its own node are read directly. All others are copied into
+one local file, whose layout is arbitrary because the reader is given each source's offset::
 
     sources by number     0  1  2  3  4  5  6        their nodes   A B A A B A A
     local file          | 0 | 2 | 3 |  5  | 6 |  1  | 4 |
                         '-------- A ----------'-- B -----'
     requests            |------|------|-------|---|------|    runs of the file
 
-Sources are grouped by node, and a request asks a node for a *run*: bytes that follow one
-another in the file, of one source or of a thousand. So the cost of a request is paid once for
-each run, not for each source, and the answer is written as it is. A run that fails is put back,
-and can be cut differently when it is requested again (:class:`FetchPlan`).
+Sources are grouped by node, and each request fetches a *run*: a contiguous range of the local file,
+which can cover one source or a thousand. The overhead of a request is thus paid per run rather than
+per source, and the response is written to the file unchanged. A failed run is requeued, and can be
+split differently when it is retried (:class:`FetchPlan`).
 
-The size of runs and the number of requests in flight are adapted to each node
-(``fetch_window.py``).
+The size of runs and the number of requests in flight adapt to each node (``fetch_window.py``).
 """
 
 from __future__ import annotations
@@ -31,16 +29,16 @@ from map_reduce.messages.identifiers import Address
 
 
 class FetchRange(NamedTuple):
-    """Bytes of one source, and their place in the local file."""
+    """A byte range of one source, and its destination in the local file."""
 
-    number: int  # of the source, in the work's order
-    at: int
-    offset: int  # in the map output
+    number: int  # index in the work's sources
+    at: int  # offset in the local file
+    offset: int  # offset in the map output
     length_bytes: int
 
 
 class FetchRequest(NamedTuple):
-    """One request to a node. Its parts follow one another in the local file."""
+    """One request to a node, for ranges that are contiguous in the local file."""
 
     node: Address
     parts: tuple[FetchRange, ...]
@@ -55,19 +53,20 @@ class FetchRequest(NamedTuple):
 
 
 class FetchPlan:
-    """Which bytes of an attempt's sources are still missing. Not thread-safe: its owner holds a
-    lock. Attributes are for reading.
+    """Tracks which byte ranges of a reduce attempt's sources still have to be fetched.
+
+    Not thread-safe: the owner must hold a lock. The attributes are read-only.
 
     Args:
-        work: the reduce work with the sources.
+        work: the reduce work that lists the sources.
         numbers: the numbers of the sources to fetch.
-        me: the node that fetches. It starts with the next node by address, as others do.
-        begin: the offset of the fetched bytes in the local file.
+        me: this node's address. Each node starts with the peer whose address follows its own.
+        begin: the offset in the local file at which the fetched data starts.
 
     Attributes:
-        nodes: the nodes to ask, in this order.
-        places: the place of each source in the local file.
-        left_bytes: how many bytes have not arrived.
+        nodes: the nodes to fetch from, in order.
+        places: the offset of each source in the local file.
+        left_bytes: the number of bytes that have not been received yet.
     """
 
     def __init__(
@@ -93,20 +92,21 @@ class FetchPlan:
         self.left_bytes = at - begin
 
     def runs(self, node: Address, bytes_max: int) -> int:
-        """About how many runs of at most this size are left."""
+        """Estimate the number of remaining requests to a node, at up to ``bytes_max`` each."""
         parts = self._missing[node]
         by_bytes = -(-sum(part.length_bytes for part in parts) // bytes_max)
         return max(by_bytes, -(-len(parts) // RANGES_MAX))
 
     def take(self, node: Address, bytes_max: int) -> FetchRequest | None:
-        """The next run to request from the node, or None if all of its bytes are under way."""
+        """Return the next request to the node, or None if all its data has been requested."""
         missing = self._missing[node]
         parts: list[FetchRange] = []
         room = bytes_max
         while missing and room and len(parts) < RANGES_MAX:
             part = missing[0]
             if parts and part.at != parts[-1].at + parts[-1].length_bytes:
-                break  # the bytes in between are under way
+                # A request must be contiguous, and the bytes in between were already requested.
+                break
             if part.length_bytes <= room:
                 missing.popleft()
             else:
@@ -117,15 +117,15 @@ class FetchPlan:
         return FetchRequest(node, tuple(parts)) if parts else None
 
     def put_back(self, run: FetchRequest) -> None:
-        """Put back a run that failed; its bytes are taken next."""
+        """Requeue the ranges of a failed request, so that they are requested next."""
         self._missing[run.node].extendleft(reversed(run.parts))
 
     def arrived(self, run: FetchRequest) -> None:
-        """Note that all bytes of a run are written."""
+        """Record that all data of a request has been written."""
         self.left_bytes -= run.length_bytes
 
     def message_for(self, run: FetchRequest) -> GetRanges:
-        """Return the message that asks a node for the parts of a request."""
+        """Return the ``GetRanges`` message for a request."""
         rows = (
             (self._work.rows[part.number][1], part.offset, part.length_bytes) for part in run.parts
         )
@@ -136,10 +136,10 @@ class FetchPlan:
         return Source(self._work.nodes[place], self._work.prefix + name, offset, length_bytes)
 
     def source_named(self, run: FetchRequest, name: str) -> Source:
-        """The source in the run that its node does not have.
+        """Return the source in a request that its node has reported as missing.
 
         Raises:
-            ProtocolError: the run has no source with this name.
+            ProtocolError: the request has no source with this name.
         """
         for part in run.parts:
             source = self.source(part.number)
@@ -149,6 +149,6 @@ class FetchPlan:
 
 
 def _skip_bytes(part: FetchRange, cut: int) -> FetchRange:
-    """The part without its first ``cut`` bytes."""
+    """Return the range without its first ``count`` bytes."""
     number, at, offset, length_bytes = part
     return FetchRange(number, at + cut, offset + cut, length_bytes - cut)

@@ -16,7 +16,7 @@ NOWHERE = FilePlace("", 0, 0, 0)
 
 
 def read_ranges(store: BlockStore, message: GetRanges) -> Message:
-    """Answer a request for parts of map outputs on this node."""
+    """Handle a request for byte ranges of this node's map outputs."""
     chunks = []
     for name, offset, length_bytes in message.rows:
         try:
@@ -32,25 +32,27 @@ def read_ranges(store: BlockStore, message: GetRanges) -> Message:
 def shuffle_handlers(
     store: BlockStore, me: Address
 ) -> dict[type[Message], Callable[[Any], Message]]:
-    """The handlers for requests from nodes that fetch map outputs from the node at ``me``."""
+    """Return the handlers for shuffle requests to the node at ``me``."""
     return {GetRanges: partial(read_ranges, store), GetFiles: partial(locate_files, store, me)}
 
 
 def locate_files(store: BlockStore, me: Address, message: GetFiles) -> FilePlaces:
-    """Answer a request for the paths of map outputs. Nodes that are not on loopback get none."""
+    """Handle a request for the paths of map outputs. Only a node on loopback reveals them."""
     if not me.is_loopback:
         return FilePlaces(())
     return FilePlaces(tuple(_place(store, message.prefix + name) for name in message.names))
 
 
 def _place(store: BlockStore, name: str) -> FilePlace:
-    if store.bytes_in_memory(name) is not None:  # path_of() would write it to disk
+    # Check for an output in memory first, because path_of() would write it to disk.
+    if store.bytes_in_memory(name) is not None:
         return NOWHERE
     path = store.path_of(name)
     try:
         file_stat = None if path is None else os.stat(path)
     except OSError:
-        file_stat = None  # deleted just now
+        # The file has just been deleted.
+        file_stat = None
     if file_stat is None:
         return NOWHERE
     return FilePlace(str(path), file_stat.st_dev, file_stat.st_ino, file_stat.st_size)

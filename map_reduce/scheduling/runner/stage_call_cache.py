@@ -1,4 +1,4 @@
-"""Reads and stores the cached answers of one call stage, for all workers of a node."""
+"""Reads and stores the cached call results of one stage, for all workers of a node."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from map_reduce.workers.call_channel import CallLink
 
 
 class StageAnswers:
-    """The answers under the key of a stage. Safe to use from many threads.
+    """The call results that are cached under a stage's key. Thread-safe.
 
-    Workers find the answers that were stored before the node's first attempt at the stage. If
-    they found the stage's own answers too, equal items would share these.
+    Workers only see results that were stored before the node's first attempt at the stage. If they
+    also saw the stage's own results, equal items would share one result.
     """
 
     def __init__(self, store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
@@ -23,15 +23,15 @@ class StageAnswers:
         self._writer = AnswerWriter(store, key, owner, scratch)
 
     def has_any(self) -> bool:
-        """Whether there is anything to look up. Call this before each attempt begins."""
+        """Return whether any results are cached. Call this before each attempt starts."""
         return not self._reader.is_empty
 
     def look_up(self, link: CallLink, request: bytes) -> None:
-        """Send an attempt the answers that it has asked for."""
+        """Send an attempt the cached results that it has requested."""
         link.reply(build_reply(self._reader.find, request))
 
     def add_journal(self, path: Path) -> None:
-        """Store the successful calls in a journal."""
+        """Add a journal's successful calls to the cache."""
         self._writer.add_journal(path)
 
     def close(self) -> None:

@@ -1,30 +1,30 @@
-"""Keeps track of the attempts on a node, by job.
+"""Tracks the attempts on a node, by job.
 
-The node keeps an attempt from the master's order until the master has accepted its report::
+The node holds an attempt from the master's order until the master has accepted its report::
 
-    accepted ─▶ runs ─▶ ended, to be reported ─▶ reported ─▶ kept for another master
-                             ▲                                   │
-                             └── adopted: not in the ledger ─────┘
+    accepted ─▶ running ─▶ finished, unreported ─▶ reported ─▶ retained for the next master
+                                ▲                                   │
+                                └── adopted: not in the ledger ─────┘
 
 - **One master at a time.** The node works for the master with the highest epoch that it knows, and
-  refuses messages with a lower one.
-- **Adoption.** A new master sends what its ledger contains. Running attempts continue and report to
-  it; ended attempts that are not in the ledger are reported again. The answer lists both: the new
-  master waits for no others.
+  rejects messages with a lower epoch.
+- **Adoption.** A new master sends the contents of its ledger. Running attempts continue and report
+  to that master, and finished attempts that are not in the ledger are reported again. The response
+  lists both, and the new master waits for no other attempts.
 - **A report counts only for the master that accepted it.** If another master takes over while a
-  report is under way, the old master's answer counts for nothing, and the report is sent again.
-- **Room.** If many jobs have work for a node, it refuses most of them. They need not keep
-  asking: as attempts end, the node invites as many masters as it has room for. The longest wait
-  comes first; twice the priority counts as twice the wait. New jobs also need a seat
-  (``admission.py``).
+  report is in flight, the old master's response is ignored, and the report is resent.
+- **Capacity.** If many jobs have work for a node, it rejects most of them. Their masters need not
+  poll: as attempts finish, the node *invites* as many masters as it has capacity for. The job that
+      has waited longest comes first, with its wait weighted by its priority. New jobs also need a
+      seat (``admission.py``).
 - **Returned input records** (``jobs/task_sizer.py``). The node reports them until the master
-  confirms. A new master learns the input record before which the attempt ends.
-- **Pieces** (``execution/calls/partial_outputs.py``). The node reports them until the master
-  confirms, and reports all of them again to a new master.
-- **Silence.** If a master does not answer or does not know the job, the node asks the job's
-  watchers. It gives a job up only if no node has known it for a long time.
-- **The end** of a job is announced only by nodes that know it from the job's record. It is
-  never concluded from silence.
+  acknowledges them. A new master is told at which input record the attempt stops.
+- **Partial outputs** (``execution/calls/partial_outputs.py``). The node reports them until the
+  master acknowledges them, and reports all of them again to a new master.
+- **Unresponsive masters.** If a master does not respond or does not know the job, the node queries
+  the job's watchers. It abandons a job only if no node has known it for a long time.
+- **Job completion** is announced only by nodes that know it from the job's record. It is never
+  inferred from a missing response.
 """
 
 from __future__ import annotations
@@ -71,14 +71,18 @@ if TYPE_CHECKING:
     from map_reduce.workers import call_channel
 
 HEARTBEATS_AT_ONCE_MAX = 50
+"""Number of jobs up to which every job gets a heartbeat in every round."""
 
 
 HEARTBEATS_PER_S_MAX = 200
-"""If a node works for more jobs than that, it sends each master fewer heartbeats."""
+"""Target for a node's total heartbeat rate. With many jobs, each gets fewer heartbeats."""
 
 
 HEARTBEAT_PAUSE_S_MAX = TASKS_SILENT_S / 4
-"""A master still gets several heartbeats before it considers the node dead."""
+"""Maximum delay between two heartbeats for a job.
+
+It ensures that a master is sent several heartbeats before it would consider the node dead.
+"""
 
 
 class _ServedJob(msgspec.Struct):
@@ -86,7 +90,7 @@ class _ServedJob(msgspec.Struct):
 
     epoch: int
     master: Address
-    known_s: float  # when the master last answered, or another node knew the job
+    known_s: float  # when the master last responded, or a watcher last knew the job
     looked_up_s: float
     heartbeat_s: float = -math.inf  # when the last heartbeat was sent
 
@@ -100,16 +104,17 @@ class _RefusedJob(NamedTuple):
 
 
 class ExecutorState:
-    """The state of the jobs that this node works for. Attributes are for reading. Not thread-safe:
-    its owner holds one lock around each call.
+    """The task runner's state: its jobs, their attempts and the reports that are due.
+
+    Not thread-safe: the owner holds one lock around each call. The attributes are read-only.
 
     Args:
-        now_s: monotonic seconds.
-        attempts_max: how many attempts the node accepts at a time; it answers Busy to more.
-        give_up_s: the node gives up a job after no node has known it for this long.
-        is_over: whether a job is known to have ended.
-        has_output: whether this node has the map output with a given name.
-        slots: with fewer attempts than this, the node admits any job.
+        now_s: returns the monotonic time in seconds.
+        attempts_max: the number of concurrent attempts above which the node responds with Busy.
+        give_up_s: the node abandons a job once no node has known it for this long.
+        is_over: returns whether a job is known to have finished.
+        has_output: returns whether this node has the named map output.
+        slots: the number of slots. While it has fewer attempts than slots, the node admits any job.
     """
 
     def __init__(
@@ -124,14 +129,17 @@ class ExecutorState:
     ) -> None:
         self.orders: dict[AttemptId, StartAttempt] = {}
         self.unreported: dict[AttemptId, Outcome] = {}
-        self.unreported_rests: dict[AttemptId, Rest] = {}  # input records to report as returned
-        self.sharing: set[AttemptId] = set()  # whose masters have reported idle slots
+        # These are the returned input records that masters have not acknowledged yet.
+        self.unreported_rests: dict[AttemptId, Rest] = {}
+        # These attempts have been told by their masters that slots are idle.
+        self.sharing: set[AttemptId] = set()
         self.call_links: dict[AttemptId, call_channel.CallLink] = {}
         self.pieces: dict[AttemptId, retained_outputs.KeptPieces] = {}
-        self._ends: dict[AttemptId, int] = {}  # where attempts end that returned some
+        # For attempts that have returned records, this is the first record that they returned.
+        self._ends: dict[AttemptId, int] = {}
         self._jobs: dict[str, _ServedJob] = {}
-        self._refused: dict[str, _RefusedJob] = {}  # jobs that were refused for lack of room
-        self._invited: set[str] = set()  # jobs invited lately; orders are on their way
+        self._refused: dict[str, _RefusedJob] = {}  # jobs rejected for lack of capacity
+        self._invited: set[str] = set()  # recently invited jobs, whose orders are expected
         self._kept = KeptOutcomes()
         self._admission = Admission()
         self._slots = slots
@@ -142,12 +150,13 @@ class ExecutorState:
         self._has_output = has_output
 
     def take(self, order: StartAttempt) -> tuple[Answer, bool]:
-        """Return the answer to an order, and whether to begin the attempt now."""
+        """Return the response to a start order, and whether to start the attempt now."""
         refusal = self._serve(order.attempt.job_id, order.epoch, order.master)
         if refusal is not None:
             return refusal, False
         if order.attempt in self.orders or order.attempt in self._kept:
-            return Done(), False  # the order was sent twice
+            # The order is a duplicate.
+            return Done(), False
         self._invited.discard(order.attempt.job_id)
         is_full = len(self.orders) >= self._attempts_max and self._has_its_share(order)
         if is_full or (order.attempt.job_id not in self._admission and self._free_seats() <= 0):
@@ -163,30 +172,31 @@ class ExecutorState:
         return Done(), True
 
     def _free_seats(self) -> float:
-        """How many more jobs can be admitted, besides those that were invited."""
+        """Return how many more jobs can be admitted, in addition to the invited jobs."""
         active = {attempt.job_id for attempt in self.orders}
         seats = self._admission.free_seats(active, self._now_s())
         invited = sum(job_id not in self._admission for job_id in self._invited)
         return max(seats, self._slots - len(self.orders)) - invited
 
     def is_behind_others(self, order: StartAttempt, slots: int) -> bool:
-        """Whether an attempt has to wait because attempts of other jobs use the slots."""
+        """Return whether an attempt must wait because other jobs' attempts occupy the slots."""
         if len(self.orders) <= slots or len(self._jobs) == 1:
             return False
         jobs = [attempt.job_id for attempt in self.orders if attempt not in self.unreported]
         return len(jobs) > slots and any(job_id != order.attempt.job_id for job_id in jobs)
 
     def _has_its_share(self, order: StartAttempt) -> bool:
-        """Whether the order's job has its fair share of attempts here already."""
+        """Return whether the order's job already has its fair share of this node's attempts."""
         jobs = Counter(attempt.job_id for attempt in self.orders)
         job_id = order.attempt.job_id
         if not jobs[job_id] and self._admission.is_new(job_id):
-            return False  # however many long jobs there are; the seats limit the new ones
+            # Long jobs must not lock out a new job. The seats limit the number of new jobs.
+            return False
         share = self._attempts_max // len(jobs.keys() | {job_id})
         return jobs[job_id] >= share or len(self.orders) >= 2 * self._attempts_max
 
     def _serve(self, job_id: str, epoch: int, master: Address) -> No | None:
-        """Work for this master from now on, unless there is a later one."""
+        """Accept a job's master, or return a rejection if it is stale or the job has finished."""
         if self._is_over(job_id):
             return No(f"job {job_id} has ended")
         now_s = self._now_s()
@@ -202,7 +212,7 @@ class ExecutorState:
         return None
 
     def adopt(self, message: AdoptJob) -> tuple[Message, list[StartAttempt]]:
-        """Return the answer to a new master, and the attempts whose ends must be reported again."""
+        """Return the response to a new master, and the attempts whose outcomes must be resent."""
         refusal = self._serve(message.job_id, message.epoch, message.master)
         if refusal is not None:
             return refusal, []
@@ -235,25 +245,25 @@ class ExecutorState:
         return JobAdopted(named, tuple(lost), ends if any(ends) else ()), to_report
 
     def _end_of(self, attempt: AttemptId) -> int | None:
-        """The input record before which an attempt ends, or None if it goes to its split's end."""
+        """Return the exclusive end of an attempt's records, or None for the end of its split."""
         work = self.orders[attempt].work
         return self._ends.get(attempt, work.last if isinstance(work, MapWork) else None)
 
     def _is_available(self, outcome: Outcome) -> bool:
-        """Whether the outcome's data is still available. Failures are not worth reporting twice."""
+        """Return whether an outcome's data is still available. Failures are never resent."""
         if isinstance(outcome, MapOutput):
             return outcome.kept is not None or self._has_output(outcome.name)
         return isinstance(outcome, ReduceOutput)
 
     def check_epoch(self, message: StopAttempt | AllowCalls) -> No | None:
-        """Return a refusal if the order is from an earlier master."""
+        """Return a rejection if the order comes from a superseded master, and otherwise None."""
         job = self._jobs.get(message.attempt.job_id)
         if job is not None and message.epoch < job.epoch:
             return No(f"{job.master} has taken over job {message.attempt.job_id}")
         return None
 
     def forget(self, attempt: AttemptId) -> None:
-        """Forget an attempt, which is then no longer wanted."""
+        """Forget an attempt, which marks it as no longer needed."""
         for known in (self.orders, self.unreported, self.unreported_rests, self._ends):
             known.pop(attempt, None)
         self.call_links.pop(attempt, None)
@@ -281,7 +291,7 @@ class ExecutorState:
                 self._ends[order.attempt] = rest.first
 
     def rest_report(self, order: StartAttempt, me: Member) -> tuple[Address, GivenBack] | None:
-        """Return the master and the report about returned input records; None if none is due."""
+        """Return the master's address and the report of returned records, if one is due."""
         job = self._jobs.get(order.attempt.job_id)
         rest = self.unreported_rests.get(order.attempt)
         if job is None or rest is None or not self.is_wanted(order):
@@ -289,14 +299,14 @@ class ExecutorState:
         return job.master, GivenBack(order.attempt, job.epoch, me, rest)
 
     def rest_reported(self, message: GivenBack) -> None:
-        """Note that a master knows of the returned input records."""
+        """Record that a master has acknowledged an attempt's returned input records."""
         job = self._jobs.get(message.attempt.job_id)
         known = self.unreported_rests.get(message.attempt) == message.rest
         if job is not None and job.epoch == message.epoch and known:
             del self.unreported_rests[message.attempt]
 
     def note_piece(self, order: StartAttempt, piece: MapOutput) -> bool:
-        """Keep a stored piece. Returns False if its attempt is no longer wanted."""
+        """Retain a stored partial output. Return False if its attempt is no longer needed."""
         from map_reduce.scheduling.runner import retained_outputs
 
         if is_wanted := self.is_wanted(order):
@@ -305,7 +315,7 @@ class ExecutorState:
         return is_wanted
 
     def piece_report(self, attempt: AttemptId, me: Member) -> tuple[Address, PiecesMade] | None:
-        """Return the master and the report about an attempt's pieces; None if none is due."""
+        """Return the master's address and the report of partial outputs, if one is due."""
         job = self._jobs.get(attempt.job_id)
         kept = self.pieces.get(attempt)
         if job is None or kept is None or not (pieces := kept.unconfirmed(job.epoch)):
@@ -319,13 +329,14 @@ class ExecutorState:
     def ended(self, order: StartAttempt, outcome: Outcome) -> None:
         if self.is_wanted(order):
             self.unreported[order.attempt] = outcome
-            work_s = math.inf  # a job with failures is unlikely to end soon
+            # A job with failures is unlikely to finish soon, so a failure releases its seat.
+            work_s = math.inf
             if isinstance(outcome, MapOutput | ReduceOutput):
                 work_s = outcome.counts.wall_s
             self._admission.add_work(order.attempt.job_id, work_s, self._now_s())
 
     def report(self, order: StartAttempt, me: Member) -> tuple[Address, AttemptEnded] | None:
-        """Return the master and the report about an attempt's end; None if none is due."""
+        """Return the master's address and the report of an attempt's outcome, if one is due."""
         job = self._jobs.get(order.attempt.job_id)
         outcome = self.unreported.get(order.attempt)
         if job is None or outcome is None or not self.is_wanted(order):
@@ -335,7 +346,7 @@ class ExecutorState:
         return job.master, AttemptEnded(order.attempt, job.epoch, me, outcome, pieces)
 
     def reported(self, attempt: AttemptId, epoch: int) -> None:
-        """Note that the master of an epoch accepted a report, unless there is another by now."""
+        """Record that a master has accepted an attempt's outcome, unless it was superseded."""
         job = self._jobs.get(attempt.job_id)
         order = self.orders.get(attempt)
         outcome = self.unreported.get(attempt)
@@ -346,7 +357,11 @@ class ExecutorState:
         self._kept.keep(order, end, outcome)
 
     def invitations(self, me: Member, *, again: bool = False) -> list[tuple[Address, RoomAgain]]:
-        """Return the masters to invite. ``again``: earlier invitations have had their time."""
+        """Choose the rejected jobs to invite, and return each one's master and message.
+
+        Args:
+            again: whether to treat earlier invitations as expired.
+        """
         if again:
             self._invited.clear()
         invitations = []
@@ -364,8 +379,10 @@ class ExecutorState:
         return invitations
 
     def heartbeats_due(self) -> dict[str, Address]:
-        """The masters that get a heartbeat now, by job. If there are many, only those that have
-        waited long enough."""
+        """Return the master of each job that is due for a heartbeat, keyed by job id.
+
+        If there are many jobs, only those that have waited long enough are due.
+        """
         now_s = self._now_s()
         beyond = max(0, len(self._jobs) - HEARTBEATS_AT_ONCE_MAX)
         pause_s = min(HEARTBEAT_PAUSE_S_MAX, beyond / HEARTBEATS_PER_S_MAX)
@@ -381,17 +398,20 @@ class ExecutorState:
         return bool(self._jobs)
 
     def masters(self) -> dict[str, Address]:
-        """The master of each job that this node works for, with attempts or not."""
+        """Return the master of each job that this node works for, even if it has no attempts."""
         return {job_id: job.master for job_id, job in self._jobs.items()}
 
     def note_answer(self, job_id: str) -> None:
-        """Note that the master has answered."""
+        """Record that a job's master has responded."""
         if (job := self._jobs.get(job_id)) is not None:
             job.known_s = job.looked_up_s = self._now_s()
 
     def is_lookup_due(self, job_id: str, *, is_slow: bool = False) -> bool:
-        """Whether to ask the watchers now for the current master of a job. If the master is only
-        slow they are asked seldom, because they must answer its writes."""
+        """Return whether it is time to ask the watchers for a job's current master.
+
+        If the master is merely slow, the watchers are asked less often, because they also have to
+        serve its writes.
+        """
         job = self._jobs.get(job_id)
         pause_s = TASKS_SILENT_S if is_slow else INQUIRE_S
         if job is None or self._now_s() - job.looked_up_s < pause_s:
@@ -402,9 +422,10 @@ class ExecutorState:
     def note_lookup(
         self, job_id: str, known: JobStatus | JobOver | None, *, is_slow: bool = False
     ) -> bool:
-        """Note the watchers' answer. Returns whether the job is over or must be given up.
+        """Record the watchers' response. Return whether the job has finished or is abandoned.
 
-        ``is_slow``: its master accepts connections, so it probably still has the job.
+        Args:
+            is_slow: whether the master accepts connections, and so probably still has the job.
         """
         job = self._jobs.get(job_id)
         if job is None or isinstance(known, JobOver):

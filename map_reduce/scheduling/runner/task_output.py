@@ -1,7 +1,8 @@
-"""Keeps the lines that tasks print, until a client fetches them.
+"""Buffers the lines that tasks print, until a client fetches them.
 
-For each job the node keeps the first and the latest lines, half a mebibyte of each, and the number
-of lines cut between them. If memory runs short, the jobs with the oldest output are dropped.
+For each job, the node retains the first and the most recent lines, half a mebibyte of each, and
+counts the lines that were dropped in between. If the total gets too large, the jobs with the oldest
+output are evicted.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ import msgspec
 from map_reduce.messages import GetOutput, TaskOutput, WrittenLine
 
 HALF_BYTES_MAX = 512 << 10
-"""Limit for a job's first lines, and again for its latest ones."""
+"""Maximum size of a job's first lines, and separately of its most recent lines."""
 
 
 JOBS_BYTES_MAX = 32 << 20
-"""Limit for all jobs together."""
+"""Maximum size of the buffered output of all jobs together."""
 
 
 ANSWER_BYTES_MAX = 256 << 10
@@ -30,11 +31,11 @@ LINE_CHARACTERS_MAX = 4000
 
 
 LINE_BYTES = 200
-"""The approximate size of a line besides its text."""
+"""Approximate memory overhead of a line, excluding its text."""
 
 
 class _JobOutput:
-    """The kept lines of one job. Lines are numbered from 0."""
+    """The buffered output lines of one job, numbered from 0."""
 
     def __init__(self) -> None:
         self.first: list[WrittenLine] = []
@@ -50,7 +51,8 @@ class _JobOutput:
     def add(self, line: WrittenLine) -> None:
         size_bytes = _size_of(line)
         self.count += 1
-        self.has_printed |= line.phase != "load"  # the script's own imports have printed those
+        # Lines printed during loading do not count, since the script's own imports showed them.
+        self.has_printed |= line.phase != "load"
         if not self.latest and self.first_bytes + size_bytes <= HALF_BYTES_MAX:
             self.first.append(line)
             self.first_bytes += size_bytes
@@ -61,7 +63,10 @@ class _JobOutput:
             self.latest_bytes -= _size_of(self.latest.popleft())
 
     def get_lines(self, upto: int) -> TaskOutput:
-        """As many lines from number ``upto`` on as fit into an answer. No answer spans the gap."""
+        """Return as many lines as fit into one response, starting at line ``upto``.
+
+        A response never spans the gap between the first and the most recent lines.
+        """
         begin = 0
         kept = self.first
         cut = 0
@@ -80,7 +85,7 @@ class _JobOutput:
 
 
 class PrintedLines:
-    """The lines of all jobs. Safe to use from many threads.
+    """The buffered output lines of all jobs on a node. Thread-safe.
 
     Attributes:
         listener: called with a job's new lines, in the thread that adds them.
@@ -93,7 +98,7 @@ class PrintedLines:
         self._size_bytes = 0
 
     def add(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
-        """Add lines of one attempt, in order."""
+        """Append lines from one attempt, in order."""
         if not lines:
             return
         with self._lock:
@@ -110,13 +115,12 @@ class PrintedLines:
             self.listener(job_id, lines)
 
     def has_unseen(self, job_id: str) -> bool:
-        """Whether a job's functions have printed lines that nobody sees without asking."""
+        """Return whether a job has printed lines that the user only sees on request."""
         job = self._jobs.get(job_id)
         return self.listener is None and job is not None and job.has_printed
 
     def latest(self, jobs_max: int, lines_max: int) -> list[tuple[str, Sequence[WrittenLine], int]]:
-        """For the jobs with the latest output: the job's last lines, and how many it has printed in
-        all."""
+        """Return (job id, last lines, total line count) for the jobs that printed most recently."""
         with self._lock:
             jobs: list[tuple[str, Sequence[WrittenLine], int]] = []
             for job_id in islice(reversed(self._jobs), jobs_max):
@@ -125,7 +129,7 @@ class PrintedLines:
             return jobs
 
     def get_lines(self, message: GetOutput) -> TaskOutput:
-        """The lines that the message asks for."""
+        """Return the lines that a ``GetOutput`` message requests."""
         with self._lock:
             job = self._jobs.get(message.job_id)
             return TaskOutput(()) if job is None else job.get_lines(message.upto)

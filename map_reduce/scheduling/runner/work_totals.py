@@ -1,4 +1,4 @@
-"""Adds up the work that a node has done, for monitoring."""
+"""Accumulates statistics about a node's work, for monitoring."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from map_reduce.messages import Failed, MapOutput, Outcome, ReduceOutput
 
 
 class WorkTotals(NamedTuple):
-    """The totals at one moment.
+    """A snapshot of a node's work statistics.
 
     Attributes:
-        attempts: counted by their phase and by whether they failed.
-        jobs: counted by the phase in which they ended.
+        attempts: the number of attempts, keyed by phase and by whether they failed.
+        jobs: the number of finished jobs, keyed by final phase.
     """
 
     attempts: dict[tuple[str, bool], int]
@@ -26,7 +26,7 @@ class WorkTotals(NamedTuple):
 
 
 class WorkCounter:
-    """Running totals of one node's work. Safe to use from many threads."""
+    """Running totals of one node's work. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -36,14 +36,14 @@ class WorkCounter:
         self._cpu_s = 0.0
 
     def attempt_ended(self, phase: str, outcome: Outcome) -> None:
-        """Add an attempt at a task that this node carried out."""
+        """Count an attempt that has finished on this node."""
         with self._lock:
             self._attempts[phase, isinstance(outcome, Failed)] += 1
         if isinstance(outcome, MapOutput | ReduceOutput):
             self.add_output(phase, outcome)
 
     def add_output(self, phase: str, outcome: MapOutput | ReduceOutput) -> None:
-        """Add the work that went into the output of an attempt, or into a piece of it."""
+        """Add the statistics of an attempt's output or partial output to the totals."""
         with self._lock:
             if phase == "reduce":
                 self._shuffled_bytes += outcome.counts.bytes_in
