@@ -222,15 +222,15 @@ class NodeInputFetcher:
         if isinstance(order.work, MapWork | WholeWork) and local.split is not None:
             block = get_split_block(order.work.split)
             files[local.split] = get_split_pieces(order.work.split) if block is None else [block]
-        for path, pieces in files.items():
+        for path, chunks in files.items():
             offset = 0
-            for piece in pieces:
-                if isinstance(piece, bytes):
-                    offset += len(piece)
-                elif self._is_needed(piece):
-                    offset += piece.content_bytes
+            for chunk in chunks:
+                if isinstance(chunk, bytes):
+                    offset += len(chunk)
+                elif self._is_needed(chunk):
+                    offset += chunk.content_bytes
                 else:
-                    yield LocalGap(path, offset, piece.name)
+                    yield LocalGap(path, offset, chunk.name)
 
     def _is_needed(self, block: BlockRef) -> bool:
         return self._is_remote is None or not self._is_remote(block.name)
@@ -270,12 +270,12 @@ class NodeInputFetcher:
         work = order.work
         if not isinstance(work, MapWork) or work.cache is None:
             return
-        room_bytes = SMALL_BYTES_MAX
+        budget_bytes = SMALL_BYTES_MAX
         for number, cached in enumerate(work.cache.split.ranges):
             if self._cache is None or cached.first < work.first:
                 yield None
-            elif cached.entry.size_bytes <= room_bytes:
-                room_bytes -= cached.entry.size_bytes
+            elif cached.entry.size_bytes <= budget_bytes:
+                budget_bytes -= cached.entry.size_bytes
                 data = self._cache.read(cached.entry)
                 yield None if data is None else LocalEntry(None, data)
             else:

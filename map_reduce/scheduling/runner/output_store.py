@@ -114,9 +114,9 @@ class OutputStore:
         if not isinstance(outcome, MapOutput | ReduceOutput):
             return outcome
         kept = outcome.kept if isinstance(outcome, MapOutput) else None
-        piece = 0 if kept is None else _piece_end(kept.part)
+        end = 0 if kept is None else _piece_end(kept.part)
         digest = _digest_file(path) if self.digests else UNCHECKED
-        ref = BlockRef(names.bad_records(attempt, piece), path.stat().st_size, digest)
+        ref = BlockRef(names.bad_records(attempt, end), path.stat().st_size, digest)
         yield PutFile(ref, str(path))
         tally = msgspec.structs.replace(outcome.tally, bad_blocks=(ref,))
         return msgspec.structs.replace(outcome, tally=tally)
@@ -182,8 +182,8 @@ class OutputStore:
 def _result_name(order: StartAttempt, part: OutputPart, choice: int = 0) -> str:
     if part.form and order.is_intermediate:
         return names.saved_result(order.attempt, choice)
-    piece = _piece_end(part)
-    return names.result(order.attempt, choice, intermediate=order.is_intermediate, piece=piece)
+    end = _piece_end(part)
+    return names.result(order.attempt, choice, intermediate=order.is_intermediate, piece=end)
 
 
 def _piece_end(part: OutputPart) -> int:
@@ -193,6 +193,6 @@ def _piece_end(part: OutputPart) -> int:
 def _digest_file(path: Path) -> bytes:
     digest = new_digest()
     with open(path, "rb") as file:
-        while piece := file.read(PIECE_BYTES):
-            digest.update(piece)
+        while chunk := file.read(PIECE_BYTES):
+            digest.update(chunk)
     return digest.digest()

@@ -115,8 +115,8 @@ class MasterReporter:
                 report = self._state.rest_report(order, self._me.member)
             if report is not None and not self._post.has(*report):
                 master, message = report
-                answered = partial(self._on_rest_answer, message)
-                self._post.put(master, message, message, answered)
+                on_response = partial(self._on_rest_answer, message)
+                self._post.put(master, message, message, on_response)
         self._post.flush()
 
     def _on_rest_answer(self, message: GivenBack, answer: Answer | ClusterError) -> None:
@@ -134,8 +134,8 @@ class MasterReporter:
                 report = self._state.piece_report(attempt, self._me.member)
             if report is not None:
                 master, message = report
-                answered = partial(self._on_pieces_answer, message)
-                self._post.put(master, (PiecesMade, attempt), message, answered)
+                on_response = partial(self._on_pieces_answer, message)
+                self._post.put(master, (PiecesMade, attempt), message, on_response)
         self._post.flush()
 
     def _on_pieces_answer(self, message: PiecesMade, answer: Answer | ClusterError) -> None:
@@ -153,8 +153,8 @@ class MasterReporter:
                 report = self._state.report(order, self._me.member)
             if report is not None:
                 master, message = report
-                answered = partial(self._on_end_answer, order.attempt, message.epoch)
-                self._post.put(master, order.attempt, message, answered)
+                on_response = partial(self._on_end_answer, order.attempt, message.epoch)
+                self._post.put(master, order.attempt, message, on_response)
         self._post.flush()
 
     def _on_end_answer(self, attempt: AttemptId, epoch: int, answer: Answer | ClusterError) -> None:
@@ -243,8 +243,8 @@ class MasterReporter:
                 return
         known = yield from self._find_master(job_id)
         with self._lock:
-            given_up = self._state.note_lookup(job_id, known, is_slow=is_slow)
-        if given_up:
+            should_end = self._state.note_lookup(job_id, known, is_slow=is_slow)
+        if should_end:
             if known is None:
                 log.warning("job %s has no master any more: %s", job_id, problem)
             self._end_job(job_id)

@@ -189,8 +189,8 @@ class RestoredJobs:
             )
             if known is not None or is_served(job_id):
                 job.known_s = self._now_s()
-            is_given_up = self._now_s() - job.known_s >= UNKNOWN_S_MAX
-            if is_over or isinstance(known, JobOver) or is_given_up:
+            is_abandoned = self._now_s() - job.known_s >= UNKNOWN_S_MAX
+            if is_over or isinstance(known, JobOver) or is_abandoned:
                 self.forget(job_id)
                 self._store.delete_prefix(names.map_outputs(job_id))
 
@@ -214,7 +214,8 @@ def check_segments(store: BlockStore, name: str) -> None:
     Raises:
         BlockCorruptError, BlockMissingError, OSError: the map output is unusable.
     """
-    position, (_, size_bytes) = 0, store.read(name, 0, 0)
+    position = 0
+    _, size_bytes = store.read(name, 0, 0)
     while position < size_bytes:
         header = read_header(store.read(name, position, HEADER.size)[0], name)
         body = position + HEADER.size

@@ -189,13 +189,13 @@ class Executor:
 
     def start(self, order: StartAttempt) -> Answer:
         """Accept and start an attempt, or reject it."""
-        if full := self._outputs.no_room():
-            return No(full)
+        if reason := self._outputs.no_room():
+            return No(reason)
         with self._lock:
-            answer, begin = self._state.take(order)
-            if begin and self._state.is_behind_others(order, self._pool.slots):
-                answer = Queued()
-        if begin:
+            response, should_start = self._state.take(order)
+            if should_start and self._state.is_behind_others(order, self._pool.slots):
+                response = Queued()
+        if should_start:
             if self._restored is not None:
                 self._restored.note_attempt(order.attempt)
             local = self._local_input(order)
@@ -205,19 +205,19 @@ class Executor:
                 self._driver.finish(self._fetch_and_submit(order))
             else:
                 self._driver.start(ThreadGroup.FETCHERS, self._fetch_and_submit(order))
-        return answer
+        return response
 
     def adopt(self, message: AdoptJob) -> Message:
         """Switch a job to its new master, and resend the outcomes that its ledger is missing."""
         with self._lock:
-            answer, again = self._state.adopt(message)
-        if again:
+            response, to_resend = self._state.adopt(message)
+        if to_resend:
             self._driver.start(
-                ThreadGroup.STORERS, as_steps(partial(self._reporter.report_ends, again))
+                ThreadGroup.STORERS, as_steps(partial(self._reporter.report_ends, to_resend))
             )
-        if isinstance(answer, JobAdopted):
-            return msgspec.structs.replace(answer, restored=self.restored_work(message))
-        return answer
+        if isinstance(response, JobAdopted):
+            return msgspec.structs.replace(response, restored=self.restored_work(message))
+        return response
 
     def restored_work(self, message: GetRestoredWork | AdoptJob) -> RestoredWork:
         """Return the work on a job that this node has kept from before its restart."""
@@ -246,8 +246,8 @@ class Executor:
         attempt = order.attempt
         with self._lock:
             master = self._state.masters().get(attempt.job_id)
-            if (refusal := self._state.check_epoch(order)) is not None:
-                return refusal
+            if (rejection := self._state.check_epoch(order)) is not None:
+                return rejection
             if order.if_waiting and not self._pool.withdraw(attempt):
                 return No(f"{attempt} does not wait for a slot")
             self._state.forget(attempt)
@@ -261,13 +261,13 @@ class Executor:
     def allow(self, order: AllowCalls) -> Answer:
         """Forward a quota update to its attempt, unless the attempt has finished."""
         with self._lock:
-            refusal = self._state.check_epoch(order)
+            rejection = self._state.check_epoch(order)
             link = self._state.call_links.get(order.attempt)
-            if order.has_idle_slots and refusal is None and order.attempt in self._state.orders:
+            if order.has_idle_slots and rejection is None and order.attempt in self._state.orders:
                 # The attempt's slot checks this set after each progress report.
                 self._state.sharing.add(order.attempt)
-        if refusal is not None:
-            return refusal
+        if rejection is not None:
+            return rejection
         if link is not None:
             link.allow(order.allowance)
         return Done()
@@ -398,12 +398,12 @@ class Executor:
                 self._driver.start(ThreadGroup.STORERS, self._finish(order, outcome, output))
 
         try:
-            gave_back = partial(self._give_back, order)
+            on_rest = partial(self._give_back, order)
             wrote = partial(self._keep_lines, order)
             local = local._replace(
                 digests=self._outputs.digests, compresses=self._outputs.compresses
             )
-            assignment = Assignment(order, local, ended, gave_back, wrote)
+            assignment = Assignment(order, local, ended, on_rest, wrote)
             assignment.has_idle_slots = partial(self._has_idle_slots, order)
             with self._lock:
                 assignment.calls = self._state.call_links.get(order.attempt)

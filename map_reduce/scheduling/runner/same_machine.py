@@ -41,16 +41,16 @@ def link_local_sources(
         return {}
     by_node: dict[int, list[int]] = {}
     for number in numbers:
-        place, _, _, length_bytes = work.rows[number]
-        if length_bytes >= FILE_BYTES_MIN and work.nodes[place].is_loopback:
-            by_node.setdefault(place, []).append(number)
+        node_index, _, _, length_bytes = work.rows[number]
+        if length_bytes >= FILE_BYTES_MIN and work.nodes[node_index].is_loopback:
+            by_node.setdefault(node_index, []).append(number)
     linked: dict[int, LocalSource] = {}
-    for place, wanted in by_node.items():
-        for begin in range(0, len(wanted), RANGES_MAX):
-            batch = wanted[begin : begin + RANGES_MAX]
+    for node_index, wanted in by_node.items():
+        for start in range(0, len(wanted), RANGES_MAX):
+            batch = wanted[start : start + RANGES_MAX]
             message = GetFiles(work.prefix, tuple(work.rows[number][1] for number in batch))
             try:
-                files = peers.request(work.nodes[place], message, FilePlaces).files
+                files = peers.request(work.nodes[node_index], message, FilePlaces).files
             except ClusterError:
                 # Fall back to fetching the data, which has a longer timeout.
                 break

@@ -118,17 +118,17 @@ class ShuffleClient:
         elsewhere = [number for number in elsewhere if number not in local]
         if small or elsewhere:
             path = make_folder() / SOURCES
-            at = 0
+            offset = 0
             # Use a buffered file, which raises an error instead of writing only part of the data.
             with open(path, "wb") as file:
                 for number, data in small.items():
                     file.write(data)
-                    local[number] = LocalSource(path, at, len(data))
-                    at += len(data)
-            plan = FetchPlan(work, elsewhere, self._peers.member.address, at)
+                    local[number] = LocalSource(path, offset, len(data))
+                    offset += len(data)
+            plan = FetchPlan(work, elsewhere, self._peers.member.address, offset)
             self._fetch_remote(_ShuffleFetch(order, plan, path, self._now_s()))
-            for number, at in plan.places.items():
-                local[number] = LocalSource(path, at, work.rows[number][3])
+            for number, offset in plan.places.items():
+                local[number] = LocalSource(path, offset, work.rows[number][3])
         return tuple(local[number] for number in range(len(work.rows)))
 
     def stop(self, is_selected: Callable[[AttemptId], bool]) -> None:
@@ -156,8 +156,8 @@ class ShuffleClient:
             if closed or not self._wanted(fetch.order):
                 raise Refused("the attempt was cancelled")
             for node in plan.nodes:
-                places = min(IN_FLIGHT_MAX, plan.runs(node, self._links.bytes_max(node)))
-                for _ in range(places):
+                concurrency = min(IN_FLIGHT_MAX, plan.runs(node, self._links.bytes_max(node)))
+                for _ in range(concurrency):
                     self._links.run(node, partial(self._fetch_run, fetch, node))
             fetch.wait()
         finally:
@@ -263,12 +263,13 @@ class _ShuffleFetch:
         if self._over.is_set():
             return
         view = memoryview(data)
-        at = run.at
+        offset = run.at
         descriptor = open_descriptor(self._path, os.O_WRONLY)
         try:
             while view:
-                written = write_at(descriptor, view, at)
-                view, at = view[written:], at + written
+                written = write_at(descriptor, view, offset)
+                view = view[written:]
+                offset += written
         finally:
             os.close(descriptor)
         with self._lock:

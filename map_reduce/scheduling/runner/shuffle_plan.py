@@ -76,13 +76,13 @@ class FetchPlan:
         by_node: dict[int, list[int]] = {}
         for number in numbers:
             by_node.setdefault(work.rows[number][0], []).append(number)
-        addresses = sorted(work.nodes[place] for place in by_node)
+        addresses = sorted(work.nodes[node_index] for node_index in by_node)
         self.nodes = (*(a for a in addresses if a > me), *(a for a in addresses if a <= me))
         self.places: dict[int, int] = {}
         self._missing: dict[Address, deque[FetchRange]] = {}
         at = begin
-        for place, group in by_node.items():
-            parts = self._missing.setdefault(work.nodes[place], deque())
+        for node_index, group in by_node.items():
+            parts = self._missing.setdefault(work.nodes[node_index], deque())
             for number in group:
                 _, _, offset, length_bytes = work.rows[number]
                 self.places[number] = at
@@ -101,19 +101,19 @@ class FetchPlan:
         """Return the next request to the node, or None if all its data has been requested."""
         missing = self._missing[node]
         parts: list[FetchRange] = []
-        room = bytes_max
-        while missing and room and len(parts) < RANGES_MAX:
+        capacity = bytes_max
+        while missing and capacity and len(parts) < RANGES_MAX:
             part = missing[0]
             if parts and part.at != parts[-1].at + parts[-1].length_bytes:
                 # A request must be contiguous, and the bytes in between were already requested.
                 break
-            if part.length_bytes <= room:
+            if part.length_bytes <= capacity:
                 missing.popleft()
             else:
-                missing[0] = _skip_bytes(part, room)
-                part = part._replace(length_bytes=room)
+                missing[0] = _skip_bytes(part, capacity)
+                part = part._replace(length_bytes=capacity)
             parts.append(part)
-            room -= part.length_bytes
+            capacity -= part.length_bytes
         return FetchRequest(node, tuple(parts)) if parts else None
 
     def put_back(self, run: FetchRequest) -> None:
@@ -132,8 +132,8 @@ class FetchPlan:
         return GetRanges(self._work.prefix, tuple(rows))
 
     def source(self, number: int) -> Source:
-        place, name, offset, length_bytes = self._work.rows[number]
-        return Source(self._work.nodes[place], self._work.prefix + name, offset, length_bytes)
+        node_index, name, offset, length_bytes = self._work.rows[number]
+        return Source(self._work.nodes[node_index], self._work.prefix + name, offset, length_bytes)
 
     def source_named(self, run: FetchRequest, name: str) -> Source:
         """Return the source in a request that its node has reported as missing.
@@ -148,7 +148,7 @@ class FetchPlan:
         raise ProtocolError(f"{run.node} does not have {name}, which it was not asked for")
 
 
-def _skip_bytes(part: FetchRange, cut: int) -> FetchRange:
+def _skip_bytes(part: FetchRange, count: int) -> FetchRange:
     """Return the range without its first ``count`` bytes."""
     number, at, offset, length_bytes = part
-    return FetchRange(number, at + cut, offset + cut, length_bytes - cut)
+    return FetchRange(number, at + count, offset + count, length_bytes - count)

@@ -151,9 +151,9 @@ class ExecutorState:
 
     def take(self, order: StartAttempt) -> tuple[Answer, bool]:
         """Return the response to a start order, and whether to start the attempt now."""
-        refusal = self._serve(order.attempt.job_id, order.epoch, order.master)
-        if refusal is not None:
-            return refusal, False
+        rejection = self._serve(order.attempt.job_id, order.epoch, order.master)
+        if rejection is not None:
+            return rejection, False
         if order.attempt in self.orders or order.attempt in self._kept:
             # The order is a duplicate.
             return Done(), False
@@ -213,23 +213,22 @@ class ExecutorState:
 
     def adopt(self, message: AdoptJob) -> tuple[Message, list[StartAttempt]]:
         """Return the response to a new master, and the attempts whose outcomes must be resent."""
-        refusal = self._serve(message.job_id, message.epoch, message.master)
-        if refusal is not None:
-            return refusal, []
+        rejection = self._serve(message.job_id, message.epoch, message.master)
+        if rejection is not None:
+            return rejection, []
         running = [attempt for attempt in self.orders if attempt.job_id == message.job_id]
         job_id = message.job_id
         stage = message.stage
         to_report = []
         for order, end, outcome in self._kept.take(message.job_id):
             attempt = order.attempt
-            mapped = attempt.phase == "map"
-            bits = message.committed_maps if mapped else message.committed_finals
-            done = (
-                (attempt.task, attempt.first) in message.committed_parts
-                if attempt.first
-                else _has_bit(bits, attempt.task)
-            )
-            if attempt.stage == stage and not done and self._is_available(outcome):
+            is_map = attempt.phase == "map"
+            bits = message.committed_maps if is_map else message.committed_finals
+            if attempt.first:
+                is_committed = (attempt.task, attempt.first) in message.committed_parts
+            else:
+                is_committed = _has_bit(bits, attempt.task)
+            if attempt.stage == stage and not is_committed and self._is_available(outcome):
                 self.orders[attempt] = order
                 self.unreported[attempt] = outcome
                 if end is not None:
@@ -366,8 +365,8 @@ class ExecutorState:
             self._invited.clear()
         invitations = []
         now_s = self._now_s()
-        room = self._attempts_max - len(self.orders) - len(self._invited)
-        for _ in range(min(room, len(self._refused))):
+        capacity = self._attempts_max - len(self.orders) - len(self._invited)
+        for _ in range(min(capacity, len(self._refused))):
             has_seat = self._free_seats() > 0
             waiting = [job for job in self._refused if has_seat or job in self._admission]
             if not waiting:
@@ -384,8 +383,8 @@ class ExecutorState:
         If there are many jobs, only those that have waited long enough are due.
         """
         now_s = self._now_s()
-        beyond = max(0, len(self._jobs) - HEARTBEATS_AT_ONCE_MAX)
-        pause_s = min(HEARTBEAT_PAUSE_S_MAX, beyond / HEARTBEATS_PER_S_MAX)
+        excess_jobs = max(0, len(self._jobs) - HEARTBEATS_AT_ONCE_MAX)
+        pause_s = min(HEARTBEAT_PAUSE_S_MAX, excess_jobs / HEARTBEATS_PER_S_MAX)
         due = {}
         for job_id, job in self._jobs.items():
             if now_s - job.heartbeat_s >= pause_s:

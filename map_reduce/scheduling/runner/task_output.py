@@ -67,21 +67,21 @@ class _JobOutput:
 
         A response never spans the gap between the first and the most recent lines.
         """
-        begin = 0
-        kept = self.first
-        cut = 0
+        first_number = 0
+        lines = self.first
+        dropped = 0
         if upto >= len(self.first):
-            begin = self.count - len(self.latest)
-            kept = [*self.latest]
-            cut = max(0, begin - upto)
-        at = max(0, upto - begin)
+            first_number = self.count - len(self.latest)
+            lines = [*self.latest]
+            dropped = max(0, first_number - upto)
+        start = max(0, upto - first_number)
         size_bytes = 0
-        end = at
-        while end < len(kept) and size_bytes < ANSWER_BYTES_MAX:
-            size_bytes += _size_of(kept[end])
+        end = start
+        while end < len(lines) and size_bytes < ANSWER_BYTES_MAX:
+            size_bytes += _size_of(lines[end])
             end += 1
-        upto = begin + end
-        return TaskOutput(tuple(kept[at:end]), upto, cut, upto < self.count)
+        upto = first_number + end
+        return TaskOutput(tuple(lines[start:end]), upto, dropped, upto < self.count)
 
 
 class PrintedLines:
