@@ -1,12 +1,12 @@
-"""The base classes of all messages, and their decoders.
+"""Defines the base classes of all messages, and caches their decoders.
 
-There is one msgspec decoder for each type. It is created when it is first needed, because msgspec
-then analyses the type and all types in it, which takes time. If two threads do this with the same
-type at the same time, the interpreter crashes. So decoders are created in one thread at a time, and
-no other module of this package creates decoders for types, or decodes with ``type=``.
+There is one msgspec decoder per type. It is created on first use, because msgspec then analyses the
+type and all nested types, which is slow. If two threads do this for the same type concurrently, the
+interpreter crashes. Decoders are therefore created under a lock, and no other module of the library
+creates typed decoders or decodes with ``type=``.
 
-Modules that define messages have no ``from __future__ import annotations``. Otherwise msgspec would
-compile each annotation when it makes a decoder, which takes ten times as long.
+Modules that define messages do not use ``from __future__ import annotations``. With it, msgspec
+would compile each annotation when it creates a decoder, which takes ten times as long.
 """
 
 import threading
@@ -16,63 +16,75 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 NOT_DECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""Errors of msgspec for bytes that are no valid value: for text that is not UTF-8 and for deeply
-nested arrays, it raises errors of Python."""
+"""Exceptions that msgspec can raise when it decodes invalid data.
+
+For invalid UTF-8 and for deeply nested arrays, it raises Python's built-in exceptions.
+"""
 
 AMOUNT_MAX = 1 << 41
-"""Limit for the bytes or records in one block, split or attempt. The sum over all that a
-specification can name is less than 2^63, the limit of an int in a message."""
+"""Maximum number of bytes or records in one block, split or attempt.
+
+It keeps the sum over a whole specification below 2^63, the limit of an int in a message.
+"""
 
 Priority = Annotated[float, msgspec.Meta(ge=0.01, le=100.0)]
-"""A weight: a job's share of the slots relative to other jobs."""
+"""A job's weight, which determines its share of the slots relative to other jobs."""
 
 SECONDS_MAX = 366 * 86400.0
-"""The longest time in a message. As a time limit, it stands for none."""
+"""Maximum duration in a message. As a timeout, this value means "no timeout"."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0.0, le=SECONDS_MAX)]
 MebiBytes = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
 ObjectTokens = tuple[tuple[str, str], ...]
-"""The classes and markers of a script, which pickles refer to by tokens that differ from run to
-run: for each, a name that is the same in every run, and its token in this run."""
+"""Pairs of (stable name, token) for the classes and marker objects of a script.
+
+Pickles refer to these objects by tokens that differ between runs, whereas the name is the same in
+every run.
+"""
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=AMOUNT_MAX)]
-"""A number of bytes or records, or a position among them."""
+"""A number of bytes or records, or an offset in bytes or records."""
 
-Bytes20 = bytes  # an identifier, big-endian: msgpack has no 160-bit integers
+Bytes20 = bytes
+"""A ring identifier as 20 big-endian bytes, because msgpack has no 160-bit integers."""
 
 T = TypeVar("T")
 
 
 class Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Base of all messages. Each is of one of the next three kinds. Texts for people show a message
-    as its name."""
+    """Base class of all messages.
+
+    Every message is a :class:`ClientRequest`, a :class:`NodeRequest` or a :class:`Response`.
+    ``str()`` returns only the class name, which is what logs and error messages show.
+    """
 
     def __str__(self) -> str:
         return type(self).__name__
 
 
 class ClientRequest(Message, frozen=True):
-    """A request that clients and nodes can send (``dht/transport/roles.py``)."""
+    """A request that both clients and nodes may send (``dht/transport/roles.py``)."""
 
 
 class NodeRequest(Message, frozen=True):
-    """A request that only nodes can send."""
+    """A request that only nodes may send."""
 
 
 class Response(Message, frozen=True):
-    """A reply, which is never a request."""
+    """Base class of the responses to requests."""
 
 
 class Done(Response, frozen=True):
-    """The request was carried out; there is no result."""
+    """Response: the request succeeded, and has no result."""
 
 
 class Busy(Response, frozen=True):
-    """The node is alive, but a change must finish first. Ask again."""
+    """Response: the node is alive but cannot handle the request yet. The sender should retry."""
 
 
 class No(Response, frozen=True):
-    """The request was understood and refused; ``reason`` is a sentence for people."""
+    """Response: the request was understood but rejected. ``reason`` is a human-readable
+    sentence."""
 
     reason: str
 
@@ -81,7 +93,7 @@ class No(Response, frozen=True):
 
 
 class WrongCluster(Response, frozen=True):
-    """The request named another cluster than this node's."""
+    """Response: the request was addressed to a different cluster than this node's."""
 
     cluster_id: str
 
@@ -98,7 +110,7 @@ _json_decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 def msgpack_decoder(
     kind: type[T], dec_hook: Callable[[type, Any], Any] | None = None
 ) -> msgspec.msgpack.Decoder[T]:
-    """The decoder for values of this type; every call for a type must pass the same hook."""
+    """Return the cached msgpack decoder for a type. Always pass the same hook for a type."""
     decoder = _msgpack_decoders.get(kind)
     if decoder is None:
         with _creation_lock:
@@ -110,7 +122,7 @@ def msgpack_decoder(
 
 
 def json_decoder(kind: type[T]) -> msgspec.json.Decoder[T]:
-    """The JSON decoder for values of this type."""
+    """Return the cached JSON decoder for a type."""
     decoder = _json_decoders.get(kind)
     if decoder is None:
         with _creation_lock:

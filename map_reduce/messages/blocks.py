@@ -1,6 +1,6 @@
-"""Messages about blocks.
+"""Messages that transfer, compare and repair blocks.
 
-Blocks are stored and read in pieces (the bulk plane), and their copies compared and repaired.
+Blocks are stored and read in chunks, over the bulk plane. The message names call a chunk a "piece".
 """
 
 from typing import Annotated
@@ -12,20 +12,26 @@ from map_reduce.messages.identifiers import Member
 from map_reduce.messages.splits import BlockRef
 
 PIECE_BYTES_MAX = 4_000_000
-"""The most bytes in one request: the reply must fit into a message of the transport."""
+"""Maximum number of bytes per request, so that the response fits into a transport message."""
 
 LARGE_BYTES_MIN = 1 << 20
-"""A script sends less data straight to all its nodes, in one round trip instead of three."""
+"""Size from which a script's upload counts as large.
+
+Smaller data is sent directly to all nodes that need it, in one round trip instead of three.
+"""
 
 RANGES_MAX = 1024
-"""The most ranges in one request, because each can need an open file."""
+"""Maximum number of ranges per request, because each range may need an open file."""
 
 
 class PutPiece(ClientRequest, frozen=True):
-    """Store a piece; the block exists once all its bytes have arrived and match. -> PieceStored
+    """Store one chunk of a block. Response: PieceStored.
 
-    ``begins``: the block is a job's specification, and the receiver begins the job, as after
-    SubmitJob.
+    The block exists once all its bytes have been received and match its digest.
+
+    Attributes:
+        begins: whether the block is a job's specification, and the receiver should start the job as
+            it would after SubmitJob.
     """
 
     ref: BlockRef
@@ -39,15 +45,18 @@ class PieceStored(Response, frozen=True):
 
 
 class BlockParts(msgspec.Struct, frozen=True, array_like=True):
-    """A block, and its parts in order, each with the nodes that keep it."""
+    """A block and its parts in order, each with the nodes that hold the part."""
 
     ref: BlockRef
     parts: tuple[tuple[BlockRef, tuple[Member, ...]], ...]
 
 
 class BuildBlocks(ClientRequest, frozen=True):
-    """Store these blocks, and fetch their parts from other nodes. A request that repeats the
-    ``name`` is held until that is done, or for ``hold_s``. -> BlocksBuilt, StillBuilding"""
+    """Assemble and store blocks whose parts are fetched from other nodes.
+
+    A request that repeats an earlier ``name`` is held until the blocks are built, or for up to
+    ``hold_s``. Response: BlocksBuilt or StillBuilding.
+    """
 
     name: str
     blocks: tuple[BlockParts, ...]
@@ -55,17 +64,18 @@ class BuildBlocks(ClientRequest, frozen=True):
 
 
 class BlocksBuilt(Response, frozen=True):
-    refs: tuple[BlockRef, ...]  # those that the node has checked and stored
+    refs: tuple[BlockRef, ...]  # the blocks that the node has verified and stored
 
 
 class StillBuilding(Response, frozen=True):
-    progress: int  # grows unless the node is stuck
+    progress: int  # keeps increasing unless the node is stuck
 
 
 class AttendParts(ClientRequest, frozen=True):
-    """Hold this request for ``hold_s``, and keep the script's parts meanwhile. -> Done
+    """Keep a script's uploaded parts alive while this request is held, for up to ``hold_s``.
 
-    With a name that starts with ``CLAIM_PREFIX``, the node lists that name in its status instead.
+    If ``script_id`` starts with ``CLAIM_PREFIX``, the node instead lists that name in its status.
+    Response: Done.
     """
 
     script_id: str
@@ -73,7 +83,7 @@ class AttendParts(ClientRequest, frozen=True):
 
 
 class GetPiece(ClientRequest, frozen=True):
-    """Read ``length_bytes`` of a block or of a map output from ``offset``. -> Piece, NoBlock"""
+    """Read a byte range of a block or a map output. Response: Piece or NoBlock."""
 
     name: str
     offset: Count
@@ -82,7 +92,7 @@ class GetPiece(ClientRequest, frozen=True):
 
 class Piece(Response, frozen=True):
     data: bytes
-    size_bytes: int  # of the whole block
+    size_bytes: int  # size of the whole block
 
 
 class NoBlock(Response, frozen=True):
@@ -90,8 +100,11 @@ class NoBlock(Response, frozen=True):
 
 
 class GetRanges(NodeRequest, frozen=True):
-    """Read ranges of map outputs. Each of ``rows`` has a name without the ``prefix``, an offset and
-    a length. -> Ranges, or NoBlock with the first output that is missing or too short"""
+    """Read byte ranges of map outputs.
+
+    Each row is (name without ``prefix``, offset, length). Response: Ranges, or NoBlock with the
+    first output that is missing or too short.
+    """
 
     prefix: str
     rows: Annotated[tuple[tuple[str, Count, Count], ...], msgspec.Meta(max_length=RANGES_MAX)]
@@ -102,21 +115,23 @@ class GetRanges(NodeRequest, frozen=True):
 
 
 class Ranges(Response, frozen=True):
-    """The bytes of all ranges, one after another."""
+    """The concatenated data of all requested ranges."""
 
     data: bytes
 
 
 class GetFiles(NodeRequest, frozen=True):
-    """Ask a node on the same machine for the files of map outputs. ``names`` are without the
-    ``prefix``. -> FilePlaces"""
+    """Ask a node on the same machine for the files that hold map outputs.
+
+    ``names`` are relative to ``prefix``. Response: FilePlaces.
+    """
 
     prefix: str
     names: Annotated[tuple[str, ...], msgspec.Meta(max_length=RANGES_MAX)]
 
 
 class FilePlace(msgspec.Struct, frozen=True, array_like=True):
-    """The file of a map output. ``path`` "": it is in no file, or does not exist."""
+    """The location of a map output's file. ``path`` is "" if the output has no file."""
 
     path: str
     device: int
@@ -129,8 +144,10 @@ class FilePlaces(Response, frozen=True):
 
 
 class CompareArc(ClientRequest, frozen=True):
-    """Compare the blocks in the arc (after, upto]: the sender's have this digest. -> ArcEqual,
-    ArcBlocks, ArcParts. See ``blocks``."""
+    """Compare the receiver's blocks in the arc (after, upto] with the digest of the sender's.
+
+    See ``dht/blocks/``. Response: ArcEqual, ArcBlocks or ArcParts.
+    """
 
     after: Bytes20
     upto: Bytes20
@@ -138,17 +155,20 @@ class CompareArc(ClientRequest, frozen=True):
 
 
 class ArcEqual(Response, frozen=True):
-    """The digests are equal, so the blocks are, too."""
+    """Response: the digests match, so both nodes have the same blocks in the arc."""
 
 
 class ArcBlocks(Response, frozen=True):
-    """The digests differ; these few are all blocks that the receiver has there."""
+    """Response: the digests differ, and the receiver lists its few blocks in the arc."""
 
     refs: tuple[BlockRef, ...]
 
 
 class ArcParts(Response, frozen=True):
-    """The digests differ, and there are too many blocks to list: the digests of equal parts."""
+    """Response: the digests differ, and the arc has too many blocks to list.
+
+    ``digests`` has one digest for each of the equally sized sub-arcs.
+    """
 
     digests: tuple[bytes, ...]
 
@@ -159,16 +179,24 @@ class ArcEnds(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetArcs(ClientRequest, frozen=True):
-    """Ask how much a node holds in each of these arcs. -> ArcSummaries"""
+    """Request a summary of a node's blocks in each of these arcs. Response: ArcSummaries."""
 
     arcs: tuple[ArcEnds, ...]
 
 
 class ArcSummary(msgspec.Struct, frozen=True, array_like=True):
+    """A summary of a node's blocks in one arc.
+
+    Attributes:
+        digest: equal on two nodes if they have the same blocks, as in :class:`CompareArc`.
+        intermediate: how many of the blocks are intermediate, and so not needed on every member of
+            the replica group.
+    """
+
     blocks: int
     size_bytes: int
-    digest: bytes  # as in CompareArc: equal if the blocks are
-    intermediate: int = 0  # of the blocks, those that not every member of the group needs
+    digest: bytes
+    intermediate: int = 0
 
 
 class ArcSummaries(Response, frozen=True):
@@ -176,27 +204,39 @@ class ArcSummaries(Response, frozen=True):
 
 
 class WhichMissing(NodeRequest, frozen=True):
-    """Ask which of these blocks a node does not hold completely. -> MissingBlocks"""
+    """Ask which of these blocks a node has no complete copy of. Response: MissingBlocks.
+
+    If ``is_offer`` is false, the sender only wants to know whether the blocks' jobs were deleted.
+    """
 
     refs: tuple[BlockRef, ...]
-    is_offer: bool = True  # False: the sender only asks whether their jobs were deleted
+    is_offer: bool = True
 
 
 class EndedJob(msgspec.Struct, frozen=True, array_like=True):
-    """A job whose blocks were deleted: all, or those that only a running job needs."""
+    """A job whose blocks were deleted: all if ``blocks`` is true, else the temporary ones."""
 
     job_id: str
     blocks: bool
 
 
 class MissingBlocks(Response, frozen=True):
-    missing: tuple[int, ...]  # indices into the request's blocks, from 0
-    different: tuple[int, ...]  # blocks under whose name the node has other bytes
-    surplus: tuple[int, ...]  # blocks that the node has, but can delete at any time
-    ended: tuple[EndedJob, ...]  # their jobs that were recently deleted here
+    """Response to :class:`WhichMissing`. Blocks are given by their 0-based index in the request.
+
+    Attributes:
+        missing: the blocks that the node does not have.
+        different: the blocks under whose name the node has different data.
+        surplus: the blocks that the node has, but may delete at any time.
+        ended: the jobs of the requested blocks that were recently deleted on the node.
+    """
+
+    missing: tuple[int, ...]
+    different: tuple[int, ...]
+    surplus: tuple[int, ...]
+    ended: tuple[EndedJob, ...]
 
 
 class DamagedBlock(NodeRequest, frozen=True):
-    """The receiver's copy has the wrong bytes and must be checked. -> Done"""
+    """Notify a node that its copy of a block is corrupt and must be verified. Response: Done."""
 
     ref: BlockRef

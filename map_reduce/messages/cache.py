@@ -1,6 +1,6 @@
-"""Describes what a job with ``Options(cache=…)`` finds in the cache, and what it stores there.
+"""Describes what a job with ``Options(cache=…)`` reads from the cache and writes to it.
 
-These values are stored in job specifications, so the order of their fields is a format.
+These values are stored in job specifications, so the order of their fields must not change.
 """
 
 from typing import Annotated
@@ -15,14 +15,14 @@ from map_reduce.messages.stages import StageProgress
 from map_reduce.messages.tally import Tally
 
 CacheKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
-"""The digest of everything that decides some work's output. Its entries are stored under it."""
+"""The digest of everything that determines an output. Cache entries are stored under it."""
 
 EntryName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z][0-9a-z.-]{0,63}\Z")]
-"""Tells the entries of one key apart."""
+"""The name that distinguishes the cache entries under one key."""
 
 
 class CacheEntry(msgspec.Struct, frozen=True, array_like=True):
-    """A file in the cache. ``ref`` is its block, if the cache is in a ring."""
+    """A file in the cache. ``ref`` is its block if the cache is stored in a ring."""
 
     key: CacheKey
     name: EntryName
@@ -31,8 +31,10 @@ class CacheEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CachedRange(msgspec.Struct, frozen=True, array_like=True):
-    """The entry with the output of the records first … last - 1 of a split; without ``last``, of
-    all from the first on."""
+    """A cache entry with the output of the records first … last - 1 of a split.
+
+    If ``last`` is None, the range extends to the end of the split.
+    """
 
     first: Count
     last: Count | None
@@ -40,9 +42,13 @@ class CachedRange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ContentStamp(msgspec.Struct, frozen=True, array_like=True):
-    """The bytes start … end of a file when its job was submitted: their ``digest``, and the time
-    at which the file had last changed; 0 if that time proves nothing. The time holds only for the
-    file with this ``inode``."""
+    """A fingerprint of the bytes start … end of a file at the time its job was submitted.
+
+    Attributes:
+        digest: the digest of these bytes.
+        changed_ns: the time of the file's last change, or 0 if that time is not reliable. It only
+            applies to the file with this ``inode``.
+    """
 
     path: str
     start: Count
@@ -53,7 +59,7 @@ class ContentStamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupMember(msgspec.Struct, frozen=True, array_like=True):
-    """A split that shares its task with others. The fields are those of :class:`CachedSplit`."""
+    """A split that shares its task with other splits. See :class:`CachedSplit` for the fields."""
 
     key: CacheKey
     place: str
@@ -64,11 +70,12 @@ class CachedSplit(msgspec.Struct, frozen=True, array_like=True):
     """A split whose output is stored in the cache.
 
     Attributes:
-        place: a short digest of where its records come from. It is a part of the names of entries
-            that depend on that, such as those with bad records.
-        ranges: the entries that exist, in order and without overlaps.
-        stamps: its files, which must be unchanged when an entry is stored.
-        members: one for each split of a ``SplitGroup``. ``ranges`` then has the entry of each.
+        place: a short digest of the location of the split's records. It is included in the names of
+            entries that depend on the location, such as entries with bad records.
+        ranges: the existing entries, in order and without overlaps.
+        stamps: the split's files, which must be unchanged when an entry is stored.
+        members: for a ``SplitGroup``, one member per split. ``ranges`` then has each member's
+            entry.
     """
 
     key: CacheKey
@@ -79,14 +86,17 @@ class CachedSplit(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CachedInput(msgspec.Struct, frozen=True, array_like=True):
-    """An input of a stage whose map outputs are cached. A job without stages has one, 0 and 0.
+    """A stage input whose map outputs are cached.
+
+    A job without stages has a single input, with ``stage`` and ``input`` both 0.
 
     Attributes:
-        splits: one for each of its splits, if the client knows these; None for a split that cannot
-            be cached.
-        salt: if it does not, the key of each split is :func:`derive_key` of this and its number.
-        combiner: a digest of the combiner of its map tasks, if they have one. It is a part of the
-            names of their entries.
+        splits: one element per split, if the client knows the splits. An element is None if its
+            split cannot be cached.
+        salt: used if the client does not know the splits. Each split's key is then
+            :func:`derive_key` of the salt and the split's number.
+        combiner: a digest of the map tasks' combiner, if they have one. It is included in the names
+            of their entries.
     """
 
     stage: Count
@@ -97,15 +107,17 @@ class CachedInput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredStage(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a stage of a pipeline that has ended. Unlike its end, it is about no other stage.
+    """The cached description of a finished pipeline stage.
+
+    Unlike ``StageEnd``, it includes nothing about earlier stages.
 
     Attributes:
-        edition: identifies the run of the stage, since two runs divide their output differently.
-            It is the key of the entries with that output.
-        place: that of its :class:`CachedStage`.
-        counts: the number of items in each split of its output.
-        has_sample: whether there is a sample of its keys.
-        records, input_bytes: what it has read from sources.
+        edition: identifies one run of the stage, because two runs may split their output
+            differently. The entries with that output are stored under this key.
+        place: the same as :attr:`CachedStage.place`.
+        counts: the number of items in each split of the output.
+        has_sample: whether a sample of the stage's keys is stored.
+        records, input_bytes: the amount of input that the stage read from sources.
         batched_items: as in ``StageEnd``.
     """
 
@@ -122,12 +134,13 @@ class StoredStage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CachedStage(msgspec.Struct, frozen=True, array_like=True):
-    """A stage that is stored in the cache when it ends or, if it is ``stored``, does not run.
+    """A stage that is cached when it finishes, or that is skipped because it is ``stored``.
 
     Attributes:
-        place: a digest of what else its bad records depend on, such as the lines of its steps.
+        place: a digest of the other things that the stage's bad records depend on, such as the
+            source lines of its steps.
         keeps_output: False if the output is not worth storing, unless it is broadcast.
-        stamps: its files, which must be unchanged when it is stored.
+        stamps: the stage's input files, which must be unchanged when it is stored.
         blocks, sample: the output of the stored stage, if a stage that runs needs it.
     """
 
@@ -143,9 +156,13 @@ class CachedStage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CachePlan(msgspec.Struct, frozen=True, array_like=True):
-    """How a job uses the cache. ``summary`` tells people what is reused, and why the rest is
-    not. ``groups_splits``: whether splits can share tasks; a job that an earlier release has begun
-    must keep the tasks that it has."""
+    """Describes how a job uses the cache.
+
+    Attributes:
+        summary: explains to the user what is reused, and why the rest is not.
+        groups_splits: whether several splits can share a task. A job that was started by an earlier
+            release must keep its existing tasks.
+    """
 
     inputs: tuple[CachedInput, ...]
     tokens: ObjectTokens = ()
@@ -155,17 +172,24 @@ class CachePlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CacheWork(msgspec.Struct, frozen=True, array_like=True):
-    """What one map attempt has to do with the cache. ``split`` lists only the entries that overlap
-    its records. ``label`` is the name of its job, for listings of the cache."""
+    """The cache-related part of one map attempt's work.
+
+    Attributes:
+        split: lists only the entries that overlap the attempt's records.
+        label: the job's name, which is shown in listings of the cache.
+        combiner: as in :class:`CachedInput`.
+    """
 
     split: CachedSplit
     tokens: ObjectTokens = ()
     label: str = ""
-    combiner: str = ""  # as in CachedInput
+    combiner: str = ""
 
     def locate(self, file_name: str) -> tuple[str, str]:
-        """Return the key and the name for an entry that the attempt has made. In a group, the name
-        of its file begins with the number of its split and a hyphen."""
+        """Return the cache key and entry name for a file that the attempt has written.
+
+        In a split group, the file name starts with the split's number and a hyphen.
+        """
         if not self.split.members:
             return self.split.key, file_name
         number, _, name = file_name.partition("-")
@@ -173,5 +197,5 @@ class CacheWork(msgspec.Struct, frozen=True, array_like=True):
 
 
 def derive_key(*parts: str | bytes | int) -> str:
-    """Return the key for the work that these values describe."""
+    """Return the cache key for the work that these values describe."""
     return digest_of(msgspec.msgpack.encode(parts)).hex()

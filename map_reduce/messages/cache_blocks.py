@@ -1,6 +1,7 @@
-"""Messages about the blocks that hold the cache of a ring (``docs/internals/cache.md``).
+"""Messages about the blocks that hold a ring's cache (``docs/internals/cache.md``).
 
-A long answer comes in pages: if it has ``more``, ask again, and ``skip`` the rows that have come.
+Long responses are paginated: if ``more`` is true, repeat the request with ``skip`` set to the
+number of rows received so far.
 """
 
 from typing import Annotated
@@ -12,24 +13,24 @@ from map_reduce.messages.blocks import PIECE_BYTES_MAX
 from map_reduce.messages.splits import BlockRef
 
 CACHE_KEYS_MAX = 4096
-"""The most keys in one request."""
+"""Maximum number of cache keys per request."""
 
 CACHE_GROUPS_MAX = 64
-"""The most groups that one request deletes: a node writes each deletion to its disk."""
+"""Maximum number of groups to delete per request, because each deletion is a disk write."""
 
 CACHE_ROWS_MAX = 8192
-"""The most rows in one page, which must fit into a message of the transport."""
+"""Maximum number of rows per page, so that a page fits into a transport message."""
 
 
 class FindCached(ClientRequest, frozen=True):
-    """Ask which entries of these keys a node holds, and note that they are used. -> CachedBlocks"""
+    """List a node's entries under these keys, and mark them as used. Response: CachedBlocks."""
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=CACHE_KEYS_MAX)]
     skip: Count = 0
 
 
 class FindJournals(NodeRequest, frozen=True):
-    """Ask which journals of calls with this prefix a node holds. -> CachedBlocks"""
+    """List a node's call journals whose names start with ``prefix``. Response: CachedBlocks."""
 
     prefix: str
     skip: Count = 0
@@ -41,14 +42,19 @@ class CachedBlocks(Response, frozen=True):
 
 
 class ListCacheGroups(ClientRequest, frozen=True):
-    """Ask what a node holds of each group of entries. -> CacheGroups"""
+    """Request a summary of each group of cache entries on a node. Response: CacheGroups."""
 
     skip: Count = 0
 
 
 class CacheGroup(msgspec.Struct, frozen=True, array_like=True):
-    """One node's part of a group. ``label`` is "" if other nodes hold that. ``used_at_s`` is in
-    seconds since 1970. ``answer_files`` counts the entries with answers of calls."""
+    """A summary of the part of a group of cache entries that one node holds.
+
+    Attributes:
+        label: the group's label, or "" if it is stored on other nodes.
+        used_at_s: the Unix time of the last use.
+        answer_files: the number of entries that contain call results.
+    """
 
     id: str
     label: str
@@ -65,23 +71,26 @@ class CacheGroups(Response, frozen=True):
 
 
 class DeleteCacheGroups(ClientRequest, frozen=True):
-    """Delete the blocks of these groups for good. -> Done"""
+    """Permanently delete the blocks of these cache groups. Response: Done."""
 
     ids: Annotated[tuple[str, ...], msgspec.Meta(max_length=CACHE_GROUPS_MAX)]
 
 
 class DeleteCached(ClientRequest, frozen=True):
-    """Delete single entries. Nodes do not remember this, so one that has missed it can bring them
-    back. If answers are evicted, ``answer_evictions`` is their new count. -> Done"""
+    """Delete individual cache entries. Response: Done.
+
+    Nodes do not remember these deletions, so a node that missed one can bring the entries back. If
+    call results are being evicted, ``answer_evictions`` is the new number of such evictions.
+    """
 
     names: Annotated[tuple[str, ...], msgspec.Meta(max_length=CACHE_KEYS_MAX)]
     answer_evictions: Count = 0
 
 
 class ReadCached(ClientRequest, frozen=True):
-    """Read ranges of the cache's blocks, without checking them. -> CachedRanges
+    """Read byte ranges of cache blocks, without verifying them. Response: CachedRanges.
 
-    Each of ``rows`` has the place of a block in ``names``, an offset and a length.
+    Each row is (index of the block in ``names``, offset, length).
     """
 
     names: tuple[str, ...]
@@ -95,13 +104,16 @@ class ReadCached(ClientRequest, frozen=True):
 
 
 class CachedRanges(Response, frozen=True):
-    """The bytes of each range, or None if the node does not hold its block."""
+    """The data of each requested range, or None if the node does not hold the range's block."""
 
     parts: tuple[bytes | None, ...]
 
 
 class GetCacheState(ClientRequest, frozen=True):
-    """Ask for a node's limit, its disk, and the evictions of answers it knows of. -> CacheState"""
+    """Request a node's cache limit, disk status and count of call-result evictions.
+
+    Response: CacheState.
+    """
 
 
 class CacheState(Response, frozen=True):

@@ -1,4 +1,7 @@
-"""Describes the lookup of stored answers (``docs/internals/calls.md``)."""
+"""Types for looking up cached call results (``docs/internals/calls.md``).
+
+The class names use the older word "answer" for a call result.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -8,8 +11,10 @@ from map_reduce.messages.base import Count, ObjectTokens
 from map_reduce.messages.identifiers import DIGEST_BYTES
 
 SCRIPT_PREFIX = b"script:"
-"""Marks the digest that a script has made of an item whose copy in a worker can have another one.
-The row under such a digest is a *link*: in place of a result, it has the worker's digest."""
+"""Prefix of an item digest that the script computed, and that may differ from the worker's.
+
+The row under such a digest is a *link*: it contains the worker's digest instead of a result.
+"""
 
 
 def is_script_digest(digest: bytes) -> bool:
@@ -17,17 +22,17 @@ def is_script_digest(digest: bytes) -> bool:
 
 
 class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Selects one of the stored answers for an item.
+    """A lookup key that selects one of the cached call results for an item.
 
-    Equal items can have different answers, so those from the same origin are preferred. If there
-    are too few of these, the key selects any answer whose call has not asked for its origin.
+    Equal items can have different results, so results from the same origin are preferred. If there
+    are too few of them, the key selects any result whose call did not request its origin.
 
     Attributes:
         digest: the digest of the item.
-        origin: the digest of the place from which the item comes.
-        occurrence: the number of equal items from that origin that precede this one.
-        rejected: the ids of answers that this key has selected, and that the reader could not use.
-            The key then selects the next one.
+        origin: the digest of the location that the item comes from.
+        occurrence: the number of equal items from the same origin that precede this one.
+        rejected: the ids of results that this key selected earlier, but that the reader could not
+            use. The key then selects the next result.
     """
 
     digest: bytes
@@ -37,12 +42,12 @@ class AnswerKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a successful call, as the cache has it.
+    """The cached result of a successful call.
 
     Attributes:
-        id: distinguishes this answer from all others.
-        pickled: the result, in which secrets are concealed (``util/secret_values.py``).
-        tokens: the tokens of the run that pickled it (``pickling/aliases.py``).
+        id: a unique identifier of this result.
+        pickled: the pickled result, with secrets concealed (``util/secret_values.py``).
+        tokens: the object tokens of the run that pickled the result (``pickling/aliases.py``).
     """
 
     id: int
@@ -53,5 +58,7 @@ class StoredAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 FindAnswers = Callable[[Sequence[AnswerKey]], list[StoredAnswer | None]]
-"""Returns the answer for each key, or None if there is none. To bound its memory, it can stop
-early and answer only the first keys, but always at least one."""
+"""Callback that returns the cached call result for each key, or None where there is none.
+
+To limit its memory use, it can return results for only the first keys, but for at least one.
+"""

@@ -1,6 +1,8 @@
-"""Describes what flows to and from a *lane*: an attempt that makes the calls of a loop with limits.
+"""Messages to and from a *call stream*: an attempt that makes a loop's calls within call limits.
 
-A lane keeps its worker for as long as its script sends items, and answers each item separately.
+A call stream occupies its worker for as long as the script sends items, and returns each item's
+outcome separately. The wire names use the older words "lane" for a call stream, and "answer" for a
+call result.
 """
 
 import msgspec
@@ -12,13 +14,14 @@ from map_reduce.messages.work import AttemptId, Counts, Failed, MapOutput
 
 
 class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A split of one item.
+    """One item for a call stream, as a split of its own.
 
     Attributes:
-        failures: how many earlier attempts at it have failed.
-        digest: under which its answer is stored, if the loop has a cache. If it is the script's
-            own (``call_cache.py``), the lane digests the item itself, and stores a link under this.
-        rescued: the row of a :class:`RescuedAnswer`, which takes the place of its call.
+        failures: the number of earlier attempts at this item that have failed.
+        digest: the digest under which the result is cached, if the loop uses the cache. If it is a
+            script digest (``call_cache.py``), the call stream computes its own digest, and stores a
+            link under this one.
+        rescued: the row of a :class:`RescuedAnswer`, which is used instead of making the call.
     """
 
     split: InlineItems | BlockItems
@@ -28,13 +31,14 @@ class LaneItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Call the function for these items.
+    """Order for a call stream: call the function for these items.
 
     Attributes:
-        recalls: whether to give back first those that have not begun.
-        tokens: are stored with the answers from now on; None if the lane has the latest ones.
-        ends: whether to begin no further call, and to end after those in flight.
-        is_idle: whether the lane has answered all its items, and the loop has no other for it.
+        recalls: whether to first return the earlier items whose calls have not started.
+        tokens: the object tokens to store with results from now on, or None if they are unchanged.
+        ends: whether to start no more calls, and to finish after the calls in flight.
+        is_idle: whether the call stream has completed all its items, and the loop has no more for
+            it.
     """
 
     lane: AttemptId
@@ -46,13 +50,18 @@ class FeedLane(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 ItemOutcome = bytes | MapOutput | Failed
-"""A small result as the pickle of ``([], [result])``; a large result or a skipped item; or a
-failure."""
+"""The outcome of one item in a call stream.
+
+It is the pickle of ``([], [result])`` for a small result, a ``MapOutput`` for a large result or a
+skipped item, or a ``Failed``.
+"""
 
 
 class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The outcome of the item with this number. ``stored_id`` is the id of the stored answer
-    that has taken the place of its call, if there was one."""
+    """The outcome of the item with this number.
+
+    ``stored_id`` is the id of the cached result that was used instead of a call, if any.
+    """
 
     number: Count
     outcome: ItemOutcome
@@ -60,24 +69,26 @@ class ItemAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RescuedAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The encoded row that a worker has written to its journal, but has not sent before it died."""
+    """An encoded call result that a worker wrote to its journal, but died before sending."""
 
     number: Count
     row: bytes
 
 
 class LaneAnswers(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """What a lane has done since it last said so. Its first message says that it has begun.
+    """A call stream's progress since its previous message. The first message signals its start.
 
     Attributes:
-        given_back: the numbers of items that it will not call.
-        tally: the counters and warnings of these answers.
-        is_closing: whether it takes no further items.
-        counts: the time since its previous message, and all its calls so far. A loop can end before
-            its lanes do.
-        rescued: what its node has found after its death. The end of the lane follows.
-        store_s: how long its node has lately taken to store answers in the cache.
-        called_s: the time inside the function since its previous message; None if it is unknown.
+        answers: the outcomes of the items that have completed.
+        given_back: the numbers of the items that it returns without calling the function.
+        tally: the counters and warnings of these outcomes.
+        is_closing: whether it accepts no more items.
+        counts: the time since its previous message, and the total number of its calls. They are
+            sent here because a loop can finish before its call streams do.
+        rescued: the results that the node recovered after the worker died. The call stream's
+            outcome follows this message.
+        store_s: the time that the node has recently needed to store results in the cache.
+        called_s: the time spent inside the function since the previous message, or None if unknown.
     """
 
     lane: AttemptId

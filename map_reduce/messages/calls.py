@@ -1,7 +1,7 @@
-"""Describes the stages with a concurrency, a rate or retries (``docs/internals/calls.md``).
+"""Types for stages with call limits: a concurrency, a rate or retries.
 
-The master divides a stage's limits among its running attempts. Each has an :class:`Allowance`, and
-reports a :class:`CallStatus`.
+The master divides a stage's limits among its running attempts. Each attempt has a quota
+(:class:`Allowance`), and reports a :class:`CallStatus`. See ``docs/internals/calls.md``.
 """
 
 import math
@@ -12,23 +12,24 @@ from map_reduce.messages.base import Count, ObjectTokens
 from map_reduce.messages.tally import Failures
 
 OUTAGE_RECORDS = 100
-"""This many consecutive failures end the job if they look like an outage."""
+"""Number of consecutive failures that abort a job if they look like a service outage."""
 
 LASTING_RECORDS, LASTING_S = 10, 60.0
-"""This many consecutive failures end the job if they last this long, whatever their cause."""
+"""Number and duration of consecutive failures that abort a job, whatever their cause."""
 
 
 class CallLimits(msgspec.Struct, frozen=True, array_like=True):
-    """The limits of a stage's calls. They are stored in its job's specification.
+    """The limits on a stage's calls, as stored in the job's specification.
 
     Attributes:
-        concurrency: the most calls in flight; 0: one at a time in each worker.
-        rate_per_s: the most calls that begin in a second; 0: no limit.
-        cache_key: the key under which the cache keeps the results of calls; "" if it does not.
-        calls_max: the most calls that begin in the run; None: no limit.
-        calls_spent: how many of these earlier jobs of the run have used.
-        step: the name of the step, for people.
-        items_stage: has all items of the step, if the stage gets only the different ones; else 0.
+        concurrency: the maximum number of calls in flight, or 0 for one at a time per worker.
+        rate_per_s: the maximum number of calls started per second, or 0 for no limit.
+        cache_key: the key under which call results are cached, or "" if they are not cached.
+        calls_max: the maximum number of calls started in the whole run, or None for no limit.
+        calls_spent: the part of ``calls_max`` that earlier jobs of the run have used.
+        step: the step's display name.
+        items_stage: if this stage only receives the distinct items, the number of the stage that
+            has all the step's items. Otherwise 0.
         has_batches: whether each record of the stage is a batch of items.
     """
 
@@ -43,16 +44,20 @@ class CallLimits(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Allowance(msgspec.Struct, frozen=True, array_like=True):
-    """An attempt's share of the limits. A later ``version`` replaces it, and an equal one renews
+    """An attempt's quota: its part of the stage's call limits.
+
+    A quota with a higher ``version`` replaces this one, and a quota with the same version renews
     its lease.
 
     Attributes:
-        calls: how many records can be in flight, including those that wait for a retry.
-        rate_per_s: infinite if there is no limit.
-        lease_s: no call begins later than this after the allowance has arrived.
-        delay_s: the first call of a worker waits this long, so that workers take turns.
-        total: the most calls that the attempt begins in its whole life; None: no limit.
-        pace_per_s: the calls a second for each admitted record; finite while the service is busy.
+        calls: the maximum number of records in flight, including those that are waiting for a
+            retry.
+        rate_per_s: the maximum call rate, or infinity if there is no limit.
+        lease_s: the time after the quota's receipt during which calls may start.
+        delay_s: the delay before a worker's first call, which staggers the workers.
+        total: the maximum number of calls in the attempt's lifetime, or None for no limit.
+        pace_per_s: the call rate per admitted record. It is only finite while the service is
+            overloaded.
     """
 
     version: int = 0
@@ -65,13 +70,14 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
-    """The records that have failed for good since the latest success.
+    """The records that have failed permanently since the last success.
 
     Attributes:
-        successes: all records that have succeeded, which tells one streak from the next.
-        outages: those of the failures that look like an outage.
-        error: the text of the latest failure.
-        place: its record and its frames.
+        successes: the total number of successful records, which distinguishes one streak from the
+            next.
+        outages: the number of failures that look like a service outage.
+        error: the message of the latest failure.
+        place: the record and the traceback of the latest failure.
     """
 
     successes: Count = 0
@@ -81,12 +87,16 @@ class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
     place: str = ""
 
     def is_too_long(self, concurrency: int, lasted_s: float) -> bool:
-        """Whether it ends the job. A short outage fails all calls that are in flight."""
+        """Return whether this streak of failures should abort the job.
+
+        The threshold grows with the concurrency, because even a short outage fails all calls in
+        flight.
+        """
         is_lasting = self.failures >= LASTING_RECORDS and lasted_s >= LASTING_S
         return is_lasting or self.outages >= max(OUTAGE_RECORDS, 2 * concurrency)
 
     def describe(self) -> str:
-        """Return the error with which it ends the job."""
+        """Return the error message with which this streak aborts the job."""
         return (
             f"the calls for {self.failures} records in a row failed, so the job was stopped. "
             f"The last error: {self.error}. If the service was down, run the job again; with "
@@ -95,18 +105,22 @@ class FailureStreak(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CallStatus(msgspec.Struct, frozen=True, array_like=True):
-    """The calls of a running attempt.
+    """The state of a running attempt's calls.
 
     Attributes:
-        allowance: the one that it obeys.
-        admitted: the records that count against ``allowance.calls``. After that was lowered, they
-            can be more until enough have ended.
-        in_flight, waiting: those of them whose call runs, and that wait for the rate.
-        wanted: how many it could admit, including those that it has.
-        started, retried: all its calls so far, and those that were not the first for their record.
-        finished, failures: its items that have an outcome, even if earlier ones have none.
-        beats: grows while the attempt waits for calls, whose time limits it watches itself.
-        refused, refused_retries: those of ``started`` and of ``retried`` that got the status 429.
+        allowance: the quota that the attempt currently obeys.
+        admitted: the number of records that count against ``allowance.calls``. After that limit is
+            lowered, this can exceed it until enough records have finished.
+        in_flight, waiting: the number of admitted records whose call is running, and that are
+            waiting for the rate limit.
+        wanted: the number of records that the attempt could admit, including those already
+            admitted.
+        started, retried: the total number of calls, and how many of them were retries.
+        finished, failures: the items that have an outcome, even if earlier items do not.
+        beats: a liveness counter that increases while the attempt waits for calls. The attempt
+            enforces their timeouts itself.
+        refused, refused_retries: how many of the ``started`` and of the ``retried`` calls were
+            rejected with HTTP status 429.
     """
 
     allowance: Allowance
@@ -125,12 +139,12 @@ class CallStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CallWork(msgspec.Struct, frozen=True, array_like=True):
-    """What a map attempt of such a stage needs.
+    """The call-related part of a map attempt's work, in a stage with call limits.
 
     Attributes:
-        is_repeat: whether earlier attempts can have made calls for some of its records.
+        is_repeat: whether earlier attempts may have made calls for some of its records.
         tokens, label: as in :class:`~map_reduce.messages.cache.CacheWork`, if there is a cache.
-        pieces_max: how many pieces of its output it can hand over while it runs.
+        pieces_max: the maximum number of partial outputs that the attempt can emit while it runs.
     """
 
     limits: CallLimits
@@ -142,13 +156,13 @@ class CallWork(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CallProgress(msgspec.Struct, frozen=True, array_like=True):
-    """The calls of the stage that runs.
+    """Statistics about the calls of the running stage.
 
     Attributes:
-        per_s: how many have begun in a second, lately.
-        in_flight: those that run.
-        waiting: those that wait for the rate.
-        started, retried: all so far, and those that were not the first for their record.
+        per_s: the recent number of calls started per second.
+        in_flight: the number of running calls.
+        waiting: the number of calls that are waiting for the rate limit.
+        started, retried: the total number of calls, and how many of them were retries.
     """
 
     per_s: float = 0.0

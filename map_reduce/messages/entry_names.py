@@ -1,10 +1,10 @@
-"""The names of the cache's entries.
+"""Builds and parses the names of cache entries.
 
-The name of a map output says which records it has, and which jobs can use it. So a client
-chooses entries without opening them::
+The name of a cached map output encodes which records it covers and which jobs can use it, so a
+client can choose entries without opening them::
 
     0-5120.16                    records 0 … 5119, in 16 partitions
-    5120-end.16.sums.s.at-9f3c   the rest, with ints added up, bad records skipped, and origins
+    5120-end.16.sums.s.at-9f3c   the rest, with ints summed, bad records skipped, and origins
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import re
 from typing import Literal, NamedTuple
 
 ADDED_UP = "sums"
-"""In place of a combiner: ints were added up, for a reduce function that is a plain sum."""
+"""Stands in for a combiner's digest if ints were summed because reduce is a plain sum."""
 
 _NAME = re.compile(r"(\d+)-(\d+|end)\.(\d+)(?:\.(sums|[0-9a-f]{8,}))?(\.s)?(?:\.at-([0-9a-f]*))?")
 _ANSWER_FILE = re.compile(r"a([0-9a-f]+)\.(\d+)\.(\d+)\.([0-9a-f]{16})(\.v3)?")
@@ -27,13 +27,15 @@ EntryKind = Literal["answers", "note", "other"]
 
 
 class OutputName(NamedTuple):
-    """The parts of such a name.
+    """The components of a cached map output's name.
 
     Attributes:
-        first, last: its records are first … last - 1 of their split; None: up to the split's end.
-        combiner: a digest of the combiner that has run, ``ADDED_UP``, or "" if all values are kept.
+        first, last: the output covers the records first … last - 1 of its split. If ``last`` is
+            None, it extends to the end of the split.
+        combiner: a digest of the combiner that was applied, ``ADDED_UP``, or "" if no values were
+            combined.
         has_skipped: whether bad records were skipped.
-        place: that of its split, if the output depends on where the records come from.
+        place: the split's location digest, if the output depends on where the records come from.
     """
 
     first: int
@@ -54,7 +56,7 @@ class OutputName(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> OutputName | None:
-        """Return the parts of a name, or None if it is that of another kind of entry."""
+        """Parse an entry name, or return None if the entry is not a map output."""
         if (match := _NAME.fullmatch(text)) is None:
             return None
         first, last, partitions, combiner, skipped, place = match.groups()
@@ -63,25 +65,25 @@ class OutputName(NamedTuple):
 
 
 def journal_name(first: int, last: int, unique: str) -> str:
-    """The name of a journal with outcomes of calls for some of the records first … last - 1."""
+    """Return the name of a call journal that covers some of the records first … last - 1."""
     return f"{first}-{last}-{unique}"
 
 
 def journal_records(name: str) -> tuple[int, int]:
-    """The numbers ``first`` and ``last`` in a :func:`journal_name`."""
+    """Return the record numbers ``first`` and ``last`` from a :func:`journal_name`."""
     first, last, _ = name.split("-")
     return int(first), int(last)
 
 
 class AnswerFileName(NamedTuple):
-    """The parts of the name of a file with answers of calls (``cache/call_results/``).
+    """The components of the name of a file with call results (``cache/call_results/``).
 
     Attributes:
-        stored_at_us: when its oldest answer was stored, or the :func:`answer_age` of the journal
-            from which that comes.
-        index_bytes: the size of the index with which the file begins.
+        stored_at_us: when the file's oldest result was stored, or the :func:`answer_age` of the
+            journal that this result came from.
+        index_bytes: the size of the index at the start of the file.
         unique: 16 hexadecimal digits.
-        is_of_0_3: whether version 0.3 has stored some of its answers.
+        is_of_0_3: whether some of the results were stored by version 0.3.
     """
 
     stored_at_us: int
@@ -96,7 +98,7 @@ class AnswerFileName(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> AnswerFileName | None:
-        """Return the parts of a name, or None if it is that of another kind of entry."""
+        """Parse an entry name, or return None if the entry is not a file of call results."""
         if (match := _ANSWER_FILE.fullmatch(text)) is None:
             return None
         stored_at, rows, index_bytes, unique, mark = match.groups()
@@ -104,29 +106,36 @@ class AnswerFileName(NamedTuple):
 
 
 def holds_answers(name: str) -> bool:
-    """Whether an entry is an answer file, or a journal that an earlier release has stored."""
+    """Return whether an entry is a file of call results, or a journal of an older release."""
     return bool(_ANSWER_FILE.fullmatch(name) or _JOURNAL.fullmatch(name))
 
 
 def answer_age(name: str) -> int:
-    """Return a sort key that puts the oldest of the entries with answers first. Journals have no
-    time, so they come before all answer files, in the order of their records."""
+    """Return a sort key that orders entries with call results from oldest to newest.
+
+    Journals have no timestamp, so they sort before all result files, in the order of their records.
+    """
     if parsed := AnswerFileName.parse(name):
         return parsed.stored_at_us
     return journal_records(name)[0]
 
 
 def has_answers_of_0_3(name: str) -> bool:
-    """Whether version 0.3 has stored answers that are in this entry. The names of its journals end
-    in 12 digits, and later ones in 16."""
+    """Return whether an entry contains call results that version 0.3 stored.
+
+    The names of that version's journals end in 12 digits, and those of later versions in 16.
+    """
     if parsed := AnswerFileName.parse(name):
         return parsed.is_of_0_3
     return holds_answers(name) and len(name.rpartition("-")[2]) == 12
 
 
 def entry_kind(name: str) -> EntryKind:
-    """Say whether an entry has answers of calls, is a note that leads to stored results (the name
-    of a family's member is a digest), or is anything else."""
+    """Classify a cache entry as call results ("answers"), a "note" or "other".
+
+    A note is metadata that points to stored results. The notes of a function family are named by a
+    digest (``client/cache/renamed_functions.py``).
+    """
     if holds_answers(name):
         return "answers"
     return "note" if name in (LAST_RUN_NOTE, MADE_BY_NOTE) or _MEMBER.fullmatch(name) else "other"

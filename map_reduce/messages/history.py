@@ -1,4 +1,4 @@
-"""Messages about ended jobs, which ``scheduling/history/store.py`` keeps."""
+"""Messages about the history of finished jobs (``scheduling/history/store.py``)."""
 
 from typing import Annotated
 
@@ -11,17 +11,20 @@ from map_reduce.messages.timeline import Timeline
 from map_reduce.messages.work import Failure
 
 PAST_JOBS_MAX = 500
-"""Most ended jobs in one list: about 100 kB."""
+"""Maximum number of finished jobs per listing, which amounts to about 100 kB."""
 
 PAST_LINES_MAX = 16
-"""Most complete lines of the history in one answer: about 20 kB, and 512 kB at most."""
+"""Maximum number of full history entries per response: typically 20 kB, at most 512 kB."""
 
 
 class PastJobStart(msgspec.Struct, frozen=True, array_like=True):
-    """The first fields of an ended job.
+    """The leading fields of a finished job's history entry.
 
-    Times are seconds since 1970: ``submitted_at_s`` by the client's clock, ``ended_at_s`` by that
-    of the job's last master. The ``epoch`` is the number of masters that the job had.
+    Attributes:
+        submitted_at_s: a Unix time from the client's clock.
+        ended_at_s: a Unix time from the clock of the job's last master.
+        epoch: the number of masters that the job had.
+        skipped: the number of skipped records and keys.
     """
 
     job_id: str
@@ -30,32 +33,40 @@ class PastJobStart(msgspec.Struct, frozen=True, array_like=True):
     ended_at_s: float
     epoch: int
     progress: Progress
-    skipped: int  # records and keys that were skipped
+    skipped: int
 
 
 class PastJobLine(PastJobStart, frozen=True, array_like=True):
-    """What lists of jobs show of a :class:`PastJob`."""
+    """The summary of a :class:`PastJob` that job listings show."""
 
     owner: str = ""
     title: str = ""
 
 
 class PastJob(PastJobStart, frozen=True, array_like=True):
-    """An ended job. Files keep it for weeks, so new fields, here and in its values, must come last
-    and have a default."""
+    """A finished job's history entry.
+
+    Entries stay on disk for weeks, so new fields, both here and in nested values, must come last
+    and have a default.
+    """
 
     failure: Failure | None = None
     tally: Tally = Tally()
     figures: Figures = Figures()
     timeline: Timeline = Timeline()
-    command: str = ""  # that started the job's script
+    command: str = ""  # the command line that started the job's script
     owner: str = ""
     title: str = ""
 
 
 class ListPastJobs(ClientRequest, frozen=True):
-    """Ask for ended jobs, the latest first: those whose ids have this ``beginning``, after the job
-    that ended at ``before_s`` and has the id ``before_id``. -> PastJobLines"""
+    """List finished jobs, newest first. Response: PastJobLines.
+
+    Attributes:
+        before_s, before_id: the pagination cursor. The list continues after the job with this
+            finish time and id.
+        beginning: only list jobs whose ids start with this prefix.
+    """
 
     before_s: float
     before_id: str = ""
@@ -65,30 +76,37 @@ class ListPastJobs(ClientRequest, frozen=True):
 class PastJobLines(Response, frozen=True):
     lines: tuple[PastJobLine, ...]
     more: bool
-    known: int = 0  # total number of ended jobs that the node knows
+    known: int = 0  # total number of finished jobs that the node knows
 
 
 class GetPastJobs(ClientRequest, frozen=True):
-    """Ask for the lines of these jobs in the history. -> PastJobs"""
+    """Request the full history entries of these jobs. Response: PastJobs."""
 
     job_ids: Annotated[tuple[str, ...], msgspec.Meta(max_length=PAST_LINES_MAX)]
 
 
 class PastJobs(Response, frozen=True):
-    """Each line as it is in the file; unknown jobs are left out."""
+    """History entries, encoded as the lines of the history file. Unknown jobs are omitted."""
 
     lines: tuple[bytes, ...]
 
 
 class NewPastJobs(NodeRequest, frozen=True):
-    """Ask which ended jobs are new to the node since its ``upto``-th one. -> PastJobIds"""
+    """Request the ids of the jobs added to a node's history after the first ``upto``.
+
+    Response: PastJobIds.
+    """
 
     life: Count
     upto: Count
 
 
 class PastJobIds(Response, frozen=True):
-    """``life`` changes at each start of the node: then the numbers begin again."""
+    """The ids of the jobs that were added to a node's history, with the cursor for the next
+    request.
+
+    ``life`` changes whenever the node restarts, and the numbering then starts over.
+    """
 
     life: int
     upto: int

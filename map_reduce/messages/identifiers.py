@@ -1,12 +1,13 @@
-"""The values that identify nodes and blocks: ring identifiers, addresses and digests.
+"""Defines the values that identify nodes and blocks: ring identifiers, addresses and digests.
 
 The ring is the circle 0 … 2**160 - 1 (Stoica et al., SIGCOMM 2001, section 4.2).
-:func:`identifier_of` is the only way from a name to an :data:`Identifier`, so nothing is hashed
-twice by mistake.
+:func:`identifier_of` is the only way to turn a name into an :data:`Identifier`, so nothing is
+hashed twice by mistake.
 
-The hash functions are Python's own, which ``hashlib`` uses if OpenSSL does not have them (BLAKE2)
-or is missing. ``import hashlib`` loads OpenSSL, which takes three milliseconds in each process of a
-small job. If Python was built without these functions, they come from ``hashlib``.
+The hash functions are CPython's built-in implementations, which ``hashlib`` uses for BLAKE2 and
+when OpenSSL is missing. They are imported directly because ``import hashlib`` loads OpenSSL, which
+costs three milliseconds in every process of a small job. If Python was built without them, they are
+imported from ``hashlib``.
 """
 
 import ipaddress
@@ -53,10 +54,10 @@ __all__ = [
 
 DIGEST_BYTES = 16
 PIECE_BYTES = 1 << 20
-"""Block bytes are sent and hashed in pieces of this size."""
+"""Size of the chunks in which blocks are sent and hashed."""
 
 UNCHECKED = bytes(DIGEST_BYTES)
-"""In place of the digest of a block that never leaves its script's node, so nobody checks it."""
+"""Placeholder digest for a block that never leaves an embedded node, and so is not verified."""
 
 RING_BITS = 160
 RING_SIZE = 1 << RING_BITS
@@ -65,12 +66,12 @@ _NOT_IN_HOSTS = frozenset("[]/@ \t\r\n")
 
 
 def new_digest() -> blake2b:
-    """A digest for data in pieces; its ``digest()`` equals :func:`digest_of` of all data."""
+    """Return an incremental hasher whose ``digest()`` equals :func:`digest_of` of all its data."""
     return blake2b(digest_size=DIGEST_BYTES)
 
 
 def digest_of(data: bytes | bytearray | memoryview) -> bytes:
-    """BLAKE2b of ``data``, 16 bytes: detects damaged or mixed-up blocks, at about 1 GB/s."""
+    """Return the 16-byte BLAKE2b digest that detects corrupt or mixed-up blocks (about 1 GB/s)."""
     return blake2b(data, digest_size=DIGEST_BYTES).digest()
 
 
@@ -78,7 +79,7 @@ Identifier = NewType("Identifier", int)
 
 
 def identifier_of(name: str) -> Identifier:
-    """The place of a name (an address, a block's name, a job's id) on the ring: its SHA-1."""
+    """Return the ring position of a name, such as an address, block name or job id: its SHA-1."""
     digest = sha1(name.encode(), usedforsecurity=False).digest()
     return Identifier(int.from_bytes(digest, "big"))
 
@@ -87,9 +88,9 @@ _address_identifier = lru_cache(maxsize=1 << 18)(identifier_of)
 
 
 def between(after: Identifier, x: Identifier, before: Identifier) -> bool:
-    """Whether x lies strictly inside the arc from ``after`` clockwise to ``before``.
+    """Return whether x lies strictly inside the clockwise arc from ``after`` to ``before``.
 
-    If both ends are equal, the arc is the whole circle without that place (Zave's ``btw``).
+    If both ends are equal, the arc is the whole circle except for that point (Zave's ``btw``).
     """
     if after < before:
         return after < x < before
@@ -97,12 +98,12 @@ def between(after: Identifier, x: Identifier, before: Identifier) -> bool:
 
 
 def in_arc(after: Identifier, x: Identifier, upto: Identifier) -> bool:
-    """Whether x lies in the half-open arc (after, upto]: the keys that ``upto`` owns."""
+    """Return whether x lies in the half-open arc (after, upto], which ``upto`` owns."""
     return x == upto or between(after, x, upto)
 
 
 def distance(start: Identifier, end: Identifier) -> int:
-    """The clockwise distance from start to end."""
+    """Return the clockwise distance from ``start`` to ``end``."""
     return (end - start) % RING_SIZE
 
 
@@ -121,7 +122,7 @@ class Address(msgspec.Struct, frozen=True, array_like=True, order=True, dict=Tru
 
     @cached_property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it. Names other than localhost do not count."""
+        """Whether this is a loopback address. Host names other than localhost never count."""
         if self.host == "localhost":
             return True
         try:
@@ -131,10 +132,10 @@ class Address(msgspec.Struct, frozen=True, array_like=True, order=True, dict=Tru
 
     @classmethod
     def parse(cls, text: str) -> "Address":
-        """Read ``HOST:PORT`` or ``[IPV6]:PORT``.
+        """Parse ``HOST:PORT`` or ``[IPV6]:PORT``.
 
         Raises:
-            ConfigError: the text is no address.
+            ConfigError: the string is not a valid address.
         """
         host, colon, port = text.rpartition(":")
         if host.startswith("[") and host.endswith("]"):
@@ -149,9 +150,9 @@ class Address(msgspec.Struct, frozen=True, array_like=True, order=True, dict=Tru
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, order=True, dict=True, cache_hash=True):
-    """A node from one start to its end: after a restart at the same address, it is another member.
+    """One run of a node. After a restart at the same address, the node is a different member.
 
-    ``incarnation`` is new at each start, and larger than all earlier ones.
+    ``incarnation`` changes at each start, and is larger than all earlier incarnations.
     """
 
     address: Address

@@ -1,4 +1,4 @@
-"""Messages that submit a job and follow it to its end."""
+"""Messages for submitting, monitoring and releasing jobs."""
 
 from typing import Annotated
 
@@ -20,29 +20,36 @@ from map_reduce.messages.tally import Failures, Tally
 from map_reduce.messages.work import Failure, Functions, OutputPart, TaskRules, WrittenLine
 
 SPEC_BYTES_MAX = 80 << 20
-"""Limit for an encoded specification. Nodes hold a job's splits in memory, which takes about ten
-times the bytes. Without a limit, a client could fill a node's memory."""
+"""Maximum size of an encoded job specification.
+
+Nodes hold a job's splits in memory, where they take about ten times their encoded size. Without a
+limit, a client could exhaust a node's memory.
+"""
 
 OVER = -1
+"""Reported instead of an epoch if the job has finished."""
 
 CUT_OFF = -2
+"""Reported instead of an epoch if the master cannot write to the job's record."""
 
 ENDED = ("done", "failed", "cancelled")
-"""The phases of jobs that have ended."""
+"""The phases in which a job is finished."""
 
 MAP_SHARE = 0.75
-"""The share of a job's work that counts as done when all map tasks are done."""
+"""Fraction of a job's progress that the map phase accounts for."""
 
 SOURCES_SHARE = 0.5
-"""The share of a pipeline's work that counts as done when its sources are read. The size of later
-stages is not known in advance, so each has an equal part of the rest."""
+"""Fraction of a pipeline's progress that reading its sources accounts for.
+
+The size of later stages is not known in advance, so the rest is divided equally among the stages.
+"""
 
 CALLS_SHARE = 0.95
-"""The share of a pipeline's work that is in its stages with limits for calls, if it has any."""
+"""Fraction of a pipeline's progress that its stages with call limits account for, if any."""
 
 
 class Spread(msgspec.Struct, frozen=True, array_like=True):
-    """The distribution of ``count`` values: their sum, median and maximum."""
+    """Summary statistics of ``count`` values: their sum, median and maximum."""
 
     count: int = 0
     total: float = 0.0
@@ -51,81 +58,128 @@ class Spread(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Figures(msgspec.Struct, frozen=True, array_like=True):
-    """Metrics of the attempts whose outputs count, from the ledger, so over all masters.
+    """A job's metrics, from the attempts whose outputs count.
 
-    ``attempts`` are all that are known to have begun, and ``repeated`` those at tasks that had been
-    begun before (``scheduling/jobs/attempt_counts.py``).
+    They are computed from the ledger, and so cover all of the job's masters.
+
+    Attributes:
+        cpu_s: the CPU time of the worker processes.
+        watched_s: the time for which workers were sampled while they ran attempts.
+        in_user_code_s: the part of ``watched_s`` spent in the user's functions.
+        input_bytes: the bytes that map tasks have read.
+        shuffled_bytes: the size of the map outputs, even if they were not sent over the network.
+        spilled_bytes: the bytes written to disk by tasks whose data did not fit in memory.
+        stored_bytes: the size of one copy of the blocks with input, functions and results.
+        nodes: the number of nodes when the job finished.
+        attempts: the number of attempts that are known to have started.
+        repeated: how many of these were at a task that had been started before
+            (``scheduling/jobs/attempt_counts.py``).
+        map_s, reduce_s: the wall time of the attempts.
+        reduce_bytes: the bytes that each reduce task has read.
+        reading_s: the part of ``watched_s`` spent reading the input.
+        grouping_s: the part of ``watched_s`` spent in all other library code.
+        cache: tells the user what the job reuses from the cache; "" if it has no cache.
+        calls_needed: the number of calls that the stages with call limits need, if the job has a
+            cache.
+        calls_reused: how many of the needed calls had a cached result.
+        calls_started: the number of calls of functions with a concurrency, a rate or retries.
+        intermediate_bytes: the part of ``stored_bytes`` that is data between stages, which has
+            fewer copies.
+        calls_charged: the calls counted against ``calls_max``, including the full quotas of lost
+            attempts.
+        writing_s: the part of ``grouping_s`` spent encoding and writing results.
+        uploaded_bytes: the size of one copy of the input and functions that the script has sent.
+        copied_bytes: the size of the additional copies of the uploads and of all stages' outputs.
+        shuffle_moved_bytes: ``shuffled_bytes`` after compression.
+        items_reused: like ``calls_reused``, but counting each item of a batch.
     """
 
-    cpu_s: float = 0.0  # processor time of the worker processes
-    watched_s: float = 0.0  # how long workers were sampled while attempts ran,
-    in_user_code_s: float = 0.0  # and how much of that was in the user's functions
-    input_bytes: int = 0  # read by map tasks
-    shuffled_bytes: int = 0  # of map outputs, even if they were not sent over the network
-    spilled_bytes: int = 0  # written to disk by tasks whose data did not fit into their memory
-    stored_bytes: int = 0  # of input, functions and results, in blocks of the ring: one copy
-    nodes: int = 0  # at the end
+    cpu_s: float = 0.0
+    watched_s: float = 0.0
+    in_user_code_s: float = 0.0
+    input_bytes: int = 0
+    shuffled_bytes: int = 0
+    spilled_bytes: int = 0
+    stored_bytes: int = 0
+    nodes: int = 0
     slots: int = 0
     attempts: int = 0
     repeated: int = 0
     partitions: int = 0
     split_bytes: Spread = Spread()
-    map_s: Spread = Spread()  # wall time of the attempts
+    map_s: Spread = Spread()
     partition_bytes: Spread = Spread()
-    reduce_bytes: Spread = Spread()  # read by each reduce task
+    reduce_bytes: Spread = Spread()
     reduce_s: Spread = Spread()
-    reading_s: float = 0.0  # of watched_s, in reading the input
-    grouping_s: float = 0.0  # of watched_s, in all other work of the library
-    cache: str = ""  # what the job reuses from the cache, for people; "" if it has no cache
+    reading_s: float = 0.0
+    grouping_s: float = 0.0
+    cache: str = ""
     records_reused: int = 0
     entries_unusable: int = 0
-    calls_needed: int = 0  # by the stages with managed calls, if the job has a cache,
-    calls_reused: int = 0  # and how many of their results were in it
-    calls_started: int = 0  # of functions with a concurrency, a rate or retries
+    calls_needed: int = 0
+    calls_reused: int = 0
+    calls_started: int = 0
     calls_retried: int = 0
-    intermediate_bytes: int = 0  # of stored_bytes, data between stages, which has fewer copies
-    calls_charged: int = 0  # against a calls_max, with all that lost attempts were allowed
-    writing_s: float = 0.0  # of grouping_s, in encoding and writing results
-    uploaded_bytes: int = 0  # of input and functions, that the script has sent: one copy
-    copied_bytes: int = 0  # the further copies of these, and of the outputs of all stages
-    shuffle_moved_bytes: int = 0  # shuffled_bytes after compression
-    items_reused: int = 0  # as calls_reused, but each item of a batch counts
+    intermediate_bytes: int = 0
+    calls_charged: int = 0
+    writing_s: float = 0.0
+    uploaded_bytes: int = 0
+    copied_bytes: int = 0
+    shuffle_moved_bytes: int = 0
+    items_reused: int = 0
 
 
 class JobSpec(msgspec.Struct, frozen=True, array_like=True):
-    """The complete description of a job. It is stored as a block at the place of the job's id."""
+    """The complete description of a job, stored as a block at the ring position of the job's id.
+
+    Attributes:
+        birth: the birth certificate whose hash is the job's id (``dht/records/paxos.py``).
+        readers: the nodes that are known to see the splits' files. Other nodes check first. An
+            empty tuple means all nodes.
+        input_bytes: the size of the input, or 0 if it is unknown.
+        submitted_at_s: the client's wall-clock time, for display.
+        bounds: for a job that sorts, the pickled keys that separate the ranges. Only workers
+            unpickle them.
+        plan: a pipeline's stages. ``splits`` then contains the splits of all its sources.
+        owner: the name in the client's certificate, or else its user name. It is only displayed,
+            and not used for access control.
+        title: the job's name together with its input and script (``client/reporting/titles.py``).
+        warnings: the warnings from the submission, in the same form as in ``Tally``.
+        dataset: the splits of the dataset that the job owns, for use by clients.
+        input_ends: for a job with a seed, the index after the last split of each input.
+        uploaded_bytes: as in ``Figures``.
+        work_key: equal for cached jobs that do the same work (``client/jobs/duplicate_jobs.py``).
+    """
 
     job_id: str
-    birth: bytes  # the certificate whose hash is the id (``dht/records/paxos.py``)
+    birth: bytes
     name: str
     functions: Functions
     combines: bool
     splits: tuple[Split, ...]
     partitions: int
-    readers: tuple[Address, ...]  # known to see the files of splits; others check first; () = all
-    input_bytes: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]  # 0 if unknown
+    readers: tuple[Address, ...]
+    input_bytes: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
     python: str
-    submitted_at_s: float  # the client's wall clock, for people
+    submitted_at_s: float
     rules: TaskRules = TaskRules()
-    bounds: bytes = b""  # pickled keys that cut the ranges of a job that sorts; for workers alone
-    plan: StagePlan | None = None  # of a pipeline; ``splits`` are then those of all its sources
+    bounds: bytes = b""
+    plan: StagePlan | None = None
     cache: CachePlan | None = None
-    owner: str = ""  # the name in the client's certificate, or its user; for people, not for access
-    title: str = ""  # the name with the input and the script (``client/reporting/titles.py``)
-    warnings: tuple[tuple[str, str], ...] = ()  # from the submission, as in ``Tally``
-    dataset: tuple[Split, ...] | None = None  # of the dataset that the job owns; for clients
-    input_ends: tuple[Count, ...] = ()  # of a job with a seed: the index after each input's splits
-    uploaded_bytes: int = 0  # as in ``Figures``
-    work_key: str = (
-        ""  # equal for cached jobs that do the same work (``client/jobs/duplicate_jobs.py``)
-    )
+    owner: str = ""
+    title: str = ""
+    warnings: tuple[tuple[str, str], ...] = ()
+    dataset: tuple[Split, ...] | None = None
+    input_ends: tuple[Count, ...] = ()
+    uploaded_bytes: int = 0
+    work_key: str = ""
 
 
 class SubmitJob(ClientRequest, frozen=True):
-    """Become this job's master, unless it has one. -> Done, No
+    """Ask a node to become a job's master, unless the job has one. Response: Done or No.
 
-    The job's specification ``spec`` is in the ring, and its watchers would start the job in any
-    case: this only saves time. It can be repeated.
+    The specification ``spec`` is already in the ring, and its watchers would start the job anyway,
+    so this request only saves time. It is idempotent.
     """
 
     job_id: str
@@ -133,27 +187,29 @@ class SubmitJob(ClientRequest, frozen=True):
 
 
 class StreamPosition(msgspec.Struct, frozen=True, array_like=True):
-    """How many of the ready ``parts`` a client has, as listed by the master of this ``epoch``."""
+    """A client's position in a result stream: it has ``parts`` parts from this ``epoch``."""
 
     epoch: Count = 0
     parts: Count = 0
 
 
 class GetJob(ClientRequest, frozen=True):
-    """Ask any node for a job's status. -> JobStatus, NoJob, Busy (ask again)
+    """Request a job's status from any node. Response: JobStatus, NoJob or Busy (retry).
 
-    ``tally``: return the counters and the records skipped so far. For an ended job they are always
-    returned.
-
-    ``hold_s``: the job's master can hold the answer back for this long, until there is news: the
-    job has ended or, if the client does not know yet that it has ``begun``, has a master.
-
-    ``position``: also return the parts that are ready after it. These are news, and so is a master
-    of another epoch, whose list begins anew.
+    Attributes:
+        first_part: the index of the first result part to return. A response has as many parts as
+            fit into a message.
+        tally: whether to return the counters and skipped records so far. They are always returned
+            for a finished job.
+        hold_s: how long the job's master may hold the request while it waits for an update. An
+            update is that the job has finished or, if ``begun`` is false, that it has a master.
+        begun: whether the client already knows that the job has started.
+        position: if set, also return the parts that are ready after this position. New parts count
+            as an update, and so does a master of another epoch, whose list of parts starts over.
     """
 
     job_id: str
-    first_part: int = 0  # of the result: an answer has as many parts as fit into a message
+    first_part: int = 0
     tally: bool = False
     hold_s: Seconds = 0.0
     begun: bool = False
@@ -161,9 +217,10 @@ class GetJob(ClientRequest, frozen=True):
 
 
 class CancelJob(ClientRequest, frozen=True):
-    """End this job. Any node that knows the job accepts this, and forwards it. -> Done, NoJob
+    """Cancel a job. Any node that knows the job accepts and forwards this request.
 
     The receiving node sets ``by`` to the name in the caller's certificate, if there is one.
+    Response: Done or NoJob.
     """
 
     job_id: str
@@ -171,51 +228,54 @@ class CancelJob(ClientRequest, frozen=True):
 
 
 class ReleaseJob(ClientRequest, frozen=True):
-    """No client needs the job any more: end it, forget it, delete everything stored for it. -> Done
+    """Stop a job that no client needs any more, and delete all its data. Response: Done.
 
-    Any node accepts this, even for a job that was only partly submitted.
+    Any node accepts this request, even for a job that was only partly submitted.
     """
 
     job_id: str
 
 
 class MarkFetched(ClientRequest, frozen=True):
-    """A client has fetched or saved all results, so they can expire sooner. -> Done, NoJob
+    """Report that a client has fetched or saved all results, so that they can expire sooner.
 
-    Nodes of version 0.7 reject this request. They keep no results for longer than fetched ones.
+    Nodes of version 0.7 reject this request; they retain all results only as long as fetched ones
+    anyway. Response: Done or NoJob.
     """
 
     job_id: str
 
 
 class NoJob(Response, frozen=True):
-    """This node does not know the job; other nodes may."""
+    """Response: this node does not know the job, although other nodes may."""
 
     job_id: str
 
 
 class JobOver(Response, frozen=True):
-    """According to its record, the job has ended."""
+    """Response: the job has finished, according to its record."""
 
     job_id: str
 
 
 class WatchJobs(NodeRequest, frozen=True):
-    """Ask of which of these jobs the node is the master. -> JobsWatched"""
+    """Ask a node which of these jobs it is the master of. Response: JobsWatched."""
 
     job_ids: tuple[str, ...]
 
 
 class JobsWatched(Response, frozen=True):
-    """For each job asked for, the epoch in which the node is its master; 0 if it is not; ``OVER``
-    if the job has ended; and ``CUT_OFF`` if the node is the master, but could not write to the
-    job's record for as long as its lease."""
+    """The epoch in which the node is the master of each requested job.
+
+    The value is 0 if the node is not the master, ``OVER`` if the job has finished, and ``CUT_OFF``
+    if the node is the master but has been unable to write the job's record for a whole lease.
+    """
 
     epochs: tuple[int, ...]
 
 
 class TimeLeft(msgspec.Struct, frozen=True, array_like=True):
-    """The seconds that work still needs: at least, probably and at most."""
+    """An estimate of the remaining time: lower bound, most likely value and upper bound."""
 
     low_s: float
     likely_s: float
@@ -223,8 +283,10 @@ class TimeLeft(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ItemProgress(msgspec.Struct, frozen=True, array_like=True):
-    """The items of the stage that runs, and the failures of all stages so far. ``done`` includes
-    those that have failed, and ``total`` is 0 if it is unknown."""
+    """Item counts for the running stage, and the failures of all stages so far.
+
+    ``done`` includes the failed items, and ``total`` is 0 if it is unknown.
+    """
 
     done: int = 0
     total: int = 0
@@ -232,26 +294,39 @@ class ItemProgress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
-    """The progress of a job. ``*_total`` is 0 while unknown; no number ever decreases."""
+    """The progress of a job.
 
-    phase: str = "waiting"  # waiting, map, reduce, done, failed, cancelled
+    The ``*_total`` fields are 0 while they are unknown. Counts never decrease, except for those in
+    ``calls`` and ``items``.
+
+    Attributes:
+        phase: "waiting", "map", "reduce", "done", "failed" or "cancelled".
+        records: the number of input records that have been mapped.
+        stages: the progress of each stage, if the job is a pipeline.
+        calls: set while a stage with call limits is running.
+        left: the estimated remaining time, or None if it is unknown. For a pipeline, it only covers
+            the current stage.
+        items: set while the job is running.
+    """
+
+    phase: str = "waiting"
     map_tasks_done: int = 0
     map_tasks_total: int = 0
     reduce_tasks_done: int = 0
     reduce_tasks_total: int = 0
-    records: int = 0  # input records mapped
+    records: int = 0
     input_bytes_done: int = 0
     input_bytes_total: int = 0
     attempts_failed: int = 0
     elapsed_s: float = 0.0
-    stages: tuple[StageProgress, ...] = ()  # of a pipeline
-    calls: CallProgress | None = None  # while a stage with limits for calls runs; these can fall
-    left: TimeLeft | None = None  # of a pipeline: in its current stage; None if it is unknown
-    items: ItemProgress | None = None  # while it runs; these can fall
+    stages: tuple[StageProgress, ...] = ()
+    calls: CallProgress | None = None
+    left: TimeLeft | None = None
+    items: ItemProgress | None = None
 
     @property
     def fraction(self) -> float:
-        """The share of the work that is done, by bytes if they are known, otherwise by tasks."""
+        """The completed fraction of the work, measured in bytes if known and otherwise in tasks."""
         if self.phase == "done":
             return 1.0
         if self.stages:
@@ -261,8 +336,9 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def mapped_fraction(self) -> float:
-        """The share of the input that is mapped."""
-        if self.input_bytes_total:  # tasks can be added, but not bytes
+        """The fraction of the input that has been mapped."""
+        # Prefer bytes, because the number of tasks can grow while the job runs.
+        if self.input_bytes_total:
             return min(1.0, self.input_bytes_done / self.input_bytes_total)
         return min(1.0, self.map_tasks_done / max(1, self.map_tasks_total))
 
@@ -285,43 +361,49 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JobStatus(Response, frozen=True):
-    """A job's status, from its master or from another node that watches it."""
+    """A job's status, as reported by its master or by one of its watchers."""
 
     job_id: str
     name: str
     progress: Progress
-    parts: tuple[OutputPart, ...]  # once it has ended: as many from first_part on as fit
+    parts: tuple[OutputPart, ...]
+    """For a finished job, as many result parts as fit, starting at ``GetJob.first_part``."""
     parts_total: int
-    failure: Failure | None  # once the phase is failed
-    master: Member | None  # the node to ask; None if there is none
-    tally: Tally = Tally()  # of committed tasks
+    failure: Failure | None  # set if the phase is "failed"
+    master: Member | None  # the job's current master, or None if it has none
+    tally: Tally = Tally()  # covers the committed tasks
     epoch: int = 0
     waiting_for: tuple[Address, ...] = ()
-    """Silent members of the job's record, if too few others are left for the job to continue."""
+    """The unresponsive members of the job's record, if too few remain for the job to continue."""
     figures: Figures = Figures()
-    """Sent with the tally, by the job's master and once the job has ended."""
+    """The job's metrics. They are sent with the tally: by the master, or for a finished job."""
     owner: str = ""
     title: str = ""
     spec: BlockRef | None = None
     """The block with the job's specification."""
     ready: tuple[OutputPart, ...] = ()
-    """From the master of a job that streams: as many parts after ``GetJob.position`` as fit."""
+    """For a job that streams its results, as many parts after ``GetJob.position`` as fit."""
     is_loop: bool = False
-    """Whether it is a loop, whose results go only to its script."""
+    """Whether the job is a loop, whose results go only to its script."""
     awaits_gpus: bool = False
-    """Whether it is waiting because it has lost its last GPU node."""
+    """Whether the job is waiting because it has lost its last GPU node."""
 
 
 class GetOutput(ClientRequest, frozen=True):
-    """Ask what a job's tasks have written on this node, from line ``upto`` on. -> TaskOutput"""
+    """Request a job's printed lines on this node, from line ``upto``. Response: TaskOutput."""
 
     job_id: str
     upto: Count = 0
 
 
 class TaskOutput(Response, frozen=True):
-    """``cut`` earlier lines are no longer stored. ``upto``: where to continue; ``more``: whether
-    there are more lines already."""
+    """A page of the lines that a job's tasks have printed on one node.
+
+    Attributes:
+        upto: the line number for the next request.
+        cut: the number of lines before ``lines`` that are no longer stored.
+        more: whether more lines are already available.
+    """
 
     lines: tuple[WrittenLine, ...]
     upto: int = 0

@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 SMALL_BYTES_MAX = 64 << 10
-"""The limit for a small map output."""
+"""Maximum size of a map output that counts as small."""
 
 
 class LocalSource(NamedTuple):
-    """A map task's output for this reduce task: bytes of a local file."""
+    """The byte range of a local file that holds one map task's output for a reduce task."""
 
     path: Path
     offset: int
@@ -17,7 +17,7 @@ class LocalSource(NamedTuple):
 
 
 class LocalEntry(NamedTuple):
-    """An entry of the cache: a local file or, without a path, the bytes themselves."""
+    """A fetched cache entry: a local file or, if ``path`` is None, the data itself."""
 
     path: Path | None
     data: bytes = b""
@@ -27,7 +27,7 @@ class LocalEntry(NamedTuple):
 
 
 class LocalGap(NamedTuple):
-    """A block that belongs into a file at this offset, and that the remote workers have."""
+    """A block that was omitted from a file at this offset, because remote workers have it."""
 
     path: Path
     offset: int
@@ -35,17 +35,21 @@ class LocalGap(NamedTuple):
 
 
 class LocalInput(NamedTuple):
-    """The local files with an attempt's fetched input.
+    """The local files that hold an attempt's fetched input.
 
-    ``functions`` is None if they are inline in the message. ``split`` is the file of a block split,
-    and None for other kinds. ``sources`` are in the order of the work's sources. ``digests``:
-    whether anybody will check the digest of the attempt's results. ``side_inputs`` are in the order
-    of those in the attempt's order. ``entries``: one for each entry of the cache that the order
-    lists; None if it could not be fetched, or belongs to another attempt. ``journals``: the
-    outcomes of calls that earlier attempts have made for its split. ``has_answers``: whether the
-    cache has answers of its function, which it can ask its node for.
-    ``gaps``: the blocks that are left out of the split and the side inputs, in order.
-    ``compresses``: whether the attempt compresses its output.
+    Attributes:
+        functions: the pickled functions, or None if they are inline in the order.
+        split: the file of a split that is stored in blocks, or None for other kinds of split.
+        sources: a reduce task's sources, in the same order as in its work.
+        digests: whether the digest of the attempt's results will be verified.
+        side_inputs: the side inputs, in the same order as in ``StartAttempt``.
+        entries: one element per cache entry in the work. It is None if the entry could not be
+            fetched or belongs to another attempt.
+        journals: the outcomes of the calls that earlier attempts made for this split.
+        has_answers: whether the cache has results of the function, which the attempt can request
+            from its node.
+        gaps: the blocks that were omitted from the split and the side inputs, in order.
+        compresses: whether the attempt compresses its output.
     """
 
     functions: Path | None = None
@@ -61,12 +65,14 @@ class LocalInput(NamedTuple):
 
 
 OPEN_JOURNAL_FILE = "open-journal"
-"""The name of the entry with the outcomes of calls that an attempt has not handed over yet."""
+"""Name of the journal with the call outcomes that an attempt has not passed to its node yet."""
 
 BAD_RECORDS_FILE = "bad-records"
-"""The name under which an attempt hands its node the records that it has skipped. It does so as
-with an entry for the cache."""
+"""Name under which an attempt passes its skipped records to its node, like a cache entry."""
 
 PIECE_FILE, PIECE_RESULTS_FILE = "piece", "results"
-"""The same for the description of a piece (``execution/calls/partial_outputs.py``), and for its
-results if they are large. The names of all files of a piece go on with its first record."""
+"""Name prefixes for a partial output's description, and for its results if they are large.
+
+The name of each file of a partial output continues with the number of its first record
+(``execution/calls/partial_outputs.py``).
+"""

@@ -1,8 +1,8 @@
-"""Messages between the script of a loop and the nodes that lend it their workers.
+"""Messages between a loop's script and the nodes that lend it their workers.
 
-The script sends *orders* and fetches *events*. Both are numbered, so a message can be repeated.
-They belong to a *link*: if the script drops a node and later returns to it, it begins a link with a
-higher number, and the node forgets all state of the earlier one.
+The script sends *orders* and fetches *events*. Both are numbered, so that messages can safely be
+resent. They belong to a *link*: if the script drops a node and later uses it again, it starts a
+link with a higher number, and the node discards all state of the earlier link.
 """
 
 from typing import Annotated
@@ -25,32 +25,34 @@ from map_reduce.messages.work import (
 )
 
 DataName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z-]{1,64}\Z")]
-"""Names functions, items, an array or results within their loop. Attempts refer to such data as
-to a block whose name ends like this."""
+"""The name of a loop's data on a node: functions, items, an array or results.
+
+Attempts refer to this data as if it were a block whose name ends with this name.
+"""
 
 
 class PutData(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Append these bytes to the data with this name."""
+    """Order: append these bytes to the named data."""
 
     name: DataName
     data: bytes
 
 
 class DropData(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """No further attempt needs the data with this name."""
+    """Order: delete the named data, which no further attempt needs."""
 
     name: DataName
 
 
 class ShowLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Show the loop to people as a job in this state."""
+    """Order: list the loop as a job with this state, so that users can monitor it."""
 
     job: PastJob
     tasks: JobTasks
 
 
 class EndLoop(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The loop is over. If this node shows it, its last state goes into the history."""
+    """Order: the loop has finished. If this node lists it, add its last state to the history."""
 
 
 LoopOrder = (
@@ -59,8 +61,10 @@ LoopOrder = (
 
 
 class OrderLoop(ClientRequest, frozen=True):
-    """Execute these orders. ``number`` counts the messages of the link, from 0.
-    -> LoopCapacity, LoopOver, NoJob (the node does not have the earlier ones)"""
+    """Send a loop's orders to a node. ``number`` is the message's 0-based index in the link.
+
+    Response: LoopCapacity, LoopOver, or NoJob if the node does not have the earlier messages.
+    """
 
     job_id: str
     link: Count
@@ -69,9 +73,11 @@ class OrderLoop(ClientRequest, frozen=True):
 
 
 class TakeLoopData(ClientRequest, frozen=True):
-    """Use the ``kept`` upload (``dht/blocks/upload_cache.py``) as the data with this name, in place
-    of :class:`PutData`. ``ordered`` is as in :class:`GetLoopEvents`. -> Done, No, LoopOver,
-    NoJob"""
+    """Use a cached upload as the named data, instead of sending it with :class:`PutData`.
+
+    ``kept`` is the upload's name (``dht/blocks/upload_cache.py``), and ``ordered`` is as in
+    :class:`GetLoopEvents`. Response: Done, No, LoopOver or NoJob.
+    """
 
     job_id: str
     link: Count
@@ -88,41 +94,43 @@ class LoopCapacity(Response, frozen=True):
 
 
 class LoopOver(Response, frozen=True):
-    """The loop has ended, for this reason."""
+    """Response: the loop has ended for the given reason."""
 
     reason: str
 
 
 class BatchEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The outcome of an attempt. If its results are not inline, their block names data."""
+    """Event: an attempt's outcome. Results that are not inline are stored as loop data."""
 
     attempt: AttemptId
     outcome: Outcome
 
 
 class BatchShortened(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The attempt will not map the ``rest``. Its outcome says this too, but later."""
+    """Event: an attempt will not map the records in ``rest``. Its outcome later repeats this."""
 
     attempt: AttemptId
     rest: Rest
 
 
 class BatchWithdrawn(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The attempt was stopped while it waited for a slot."""
+    """Event: an attempt was stopped while it was waiting for a slot."""
 
     attempt: AttemptId
 
 
 class LaneStatus(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The calls of a lane, and the allowance that it obeys."""
+    """Event: the state of a call stream's calls, including the quota that it obeys."""
 
     lane: AttemptId
     status: CallStatus
 
 
 class LinesPrinted(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Lines of an attempt whose rules have ``sends_lines``: a list of ``WrittenLine`` in
-    MessagePack. If they are not inline, their block names data."""
+    """Event: lines printed by an attempt whose rules have ``sends_lines``.
+
+    ``part`` holds a msgpack list of ``WrittenLine``, either inline or as loop data.
+    """
 
     part: OutputPart
 
@@ -132,20 +140,24 @@ LoopEvent = BatchEvent | LaneAnswers | LaneStatus | LinesPrinted
 
 
 class LinkCleared(Response, frozen=True):
-    """The script was absent, so the node has stopped the link's attempts and deleted its data.
+    """Response: the node has stopped the link's attempts and deleted its data.
 
-    ``calls_started`` has the lanes whose ends were not in the events, each with the number of
-    calls that it has begun, or None if that is unknown. Any other lane has not begun. The whole
-    field is None if events were lost.
+    This happens if the script was disconnected for too long.
+
+    Attributes:
+        calls_started: the call streams whose outcomes were not among the events, each with the
+            number of calls that it started, or None if that is unknown. All other call streams
+            never started. The whole field is None if events were lost.
     """
 
     calls_started: tuple[tuple[AttemptId, Count | None], ...] | None = None
 
 
 class AttendLoop(ClientRequest, frozen=True):
-    """Hold this request until the link is over, or for ``hold_s``. -> Done
+    """A loop's keep-alive request, which is held until the link closes or for up to ``hold_s``.
 
-    Its open connection shows that the script exists, even if none of its threads can run.
+    The open connection shows that the script still exists, even if none of its threads can run.
+    Response: Done.
     """
 
     job_id: str
@@ -154,16 +166,15 @@ class AttendLoop(ClientRequest, frozen=True):
 
 
 def name_attendance(job_id: str, link: int) -> str:
-    """Return the name under which a node holds the :class:`AttendLoop` of a link."""
+    """Return the name under which a node holds a link's :class:`AttendLoop` request."""
     return f"{job_id}/{link}"
 
 
 class GetLoopEvents(ClientRequest, frozen=True):
-    """Ask for the events after the first ``received``, and wait up to ``hold_s`` for some.
-    -> LoopEvents, LinkCleared, LoopOver, NoJob
+    """Request a loop's events after the first ``received``, waiting up to ``hold_s`` for any.
 
-    The node forgets the received ones, with their data. ``ordered``: how many messages with orders
-    it has confirmed.
+    The node discards the received events and their data. ``ordered`` is the number of order
+    messages that the node has acknowledged. Response: LoopEvents, LinkCleared, LoopOver or NoJob.
     """
 
     job_id: str
@@ -174,16 +185,18 @@ class GetLoopEvents(ClientRequest, frozen=True):
 
 
 class LoopEvents(Response, frozen=True):
-    """As many events as fit into a reply, in order. ``has_printed``: the node keeps lines of the
-    loop that it has neither shown nor sent."""
+    """As many of a loop's events as fit into a response, in order.
+
+    ``has_printed`` is true if the node has printed lines of the loop that it has neither displayed
+    nor sent.
+    """
 
     events: tuple[LoopEvent, ...]
     has_printed: bool = False
 
 
 class GetLoopData(ClientRequest, frozen=True):
-    """Ask for up to ``length_bytes`` of large results.
-    -> LoopData, LinkCleared, LoopOver, NoJob"""
+    """Read a byte range of large results. Response: LoopData, LinkCleared, LoopOver or NoJob."""
 
     job_id: str
     name: DataName
@@ -192,7 +205,7 @@ class GetLoopData(ClientRequest, frozen=True):
 
 
 class AwaitLoopAnswers(ClientRequest, frozen=True):
-    """End a loop, and wait a moment until the node has stored its answers. -> Done, Busy"""
+    """End a loop, and wait briefly until its call results are cached. Response: Done or Busy."""
 
     job_id: str
 

@@ -1,8 +1,8 @@
-"""The names of a job's blocks.
+"""Builds and classifies the names of a job's blocks.
 
-All names begin with the job's id, so the blocks can be deleted together. Blocks that are needed
-only while the job runs have their own prefixes. The specification's name is the id itself, so its
-place on the ring is the job's place, and the nodes that hold it watch the job.
+All names start with the job's id, so that the blocks can be deleted together. Blocks that are only
+needed while the job runs have their own prefixes. The specification's name is the id itself, so it
+is stored at the job's position on the ring, and the nodes that hold it become the job's watchers.
 """
 
 from __future__ import annotations
@@ -20,25 +20,30 @@ _BLOCK = re.compile(r"[0-9a-f]{64}(/[0-9a-z/.~-]{1,64})?")
 _INTERMEDIATE = ".inter"
 
 _CACHE_PREFIX = "cace" * 4
-"""Begins the id of each group of cache entries. The id of a job, a digest, never does."""
+"""Prefix of the id of every group of cache entries. Job ids are digests, and never have it."""
 
 _CACHE_ENTRY = r"[0-9a-f]{64}/([0-9a-f]{32})/([0-9a-z][0-9a-z.-]{0,63})/([0-9a-f]{1,14})"
 
 
 def is_job_id(text: str) -> bool:
-    """Whether the text can be a job's id (``dht/records/paxos.py``). A job's data is deleted by its
-    id: any other text, such as "", could delete data of other jobs."""
+    """Return whether a string is a well-formed job id (``dht/records/paxos.py``).
+
+    A job's data is deleted by prefix, so any other string, such as "", could delete other jobs'
+    data.
+    """
     return _JOB_ID.fullmatch(text) is not None
 
 
 def is_check_id(text: str) -> bool:
-    """Whether the text can be the id of a check of a job's functions."""
+    """Return whether a string is a well-formed id of a function check."""
     return _CHECK_ID.fullmatch(text) is not None
 
 
 def is_block(text: str) -> bool:
-    """Whether the text can be the name of a job's block. A store keeps names in memory, and uses
-    them as file names."""
+    """Return whether a string is a well-formed block name.
+
+    Names are restricted because a store holds them in memory and uses them as file names.
+    """
     return _BLOCK.fullmatch(text) is not None or is_cache_block(text)
 
 
@@ -47,42 +52,42 @@ def check(job_id: str, number: int) -> str:
 
 
 def checked_job(check_id: str) -> str:
-    """The job whose functions a check tests; any other name is returned unchanged."""
+    """Return the id of the job that a check belongs to. Other names are returned unchanged."""
     return check_id.removeprefix("check-").partition("-")[0]
 
 
 def of_job(job_id: str) -> str:
-    """The prefix of everything stored for a job: all ids have the same length."""
+    """Return the prefix of all of a job's blocks. It is unambiguous, as ids have one length."""
     return job_id
 
 
 def temporary_prefixes(job_id: str) -> tuple[str, ...]:
-    """The prefixes of blocks that are useless once a job has ended."""
+    """Return the prefixes of the blocks that are no longer needed once a job has finished."""
     return (f"{job_id}/input/", map_outputs(job_id), f"{job_id}/functions", f"{job_id}/calls/")
 
 
 def job_of(name: str) -> str:
-    """The id of the job that a block belongs to."""
+    """Return the id of the job that a block belongs to."""
     return name.partition("/")[0]
 
 
 def is_replicated(name: str) -> bool:
-    """Whether the ring keeps copies. A map output has none, because it can be made again."""
+    """Return whether a block is replicated. Map outputs are not, as they can be recomputed."""
     return not name.startswith(f"{job_of(name)}/map/")
 
 
 def is_intermediate(name: str) -> bool:
-    """Whether only later stages of its job read the block, so that it has fewer copies."""
+    """Return whether only later stages of its job read a block, which then has fewer copies."""
     return _INTERMEDIATE in name and name.startswith(f"{job_of(name)}/result/")
 
 
 def is_temporary(name: str) -> bool:
-    """Whether the block is deleted as soon as its job has ended."""
+    """Return whether a block is deleted as soon as its job has finished."""
     return name.startswith(temporary_prefixes(job_of(name)))
 
 
 def is_task_output(name: str) -> bool:
-    """Whether only nodes store such a block."""
+    """Return whether a block is of a kind that only nodes store, and never clients."""
     job_id = job_of(name)
     return name.startswith(
         tuple(f"{job_id}/{kind}/" for kind in ("map", "result", "parts", "calls"))
@@ -102,19 +107,23 @@ def functions(job_id: str) -> str:
 
 
 def input_block(job_id: str, number: int, choice: int = 0) -> str:
-    """``choice`` selects one of the possible names of an input block
-    (``dht/ring/placement.py``)."""
+    """Return the name of an input block.
+
+    ``choice`` selects one of several candidate names (``dht/ring/placement.py``).
+    """
     return _chosen(f"{job_id}/input/{number}", choice)
 
 
 def loop_data(job_id: str, name: str) -> str:
-    """The name by which attempts refer to data that the script of a loop has sent to their node."""
+    """Return the name by which attempts refer to data that a loop has sent to their node."""
     return f"{job_id}/input/{name}"
 
 
 def kept(script_id: str, digest: bytes) -> str:
-    """A part of a script's upload (``dht/blocks/upload_cache.py``). Its id takes the place of a
-    job's."""
+    """Return the name of a cached part of a script's upload (``dht/blocks/upload_cache.py``).
+
+    The name starts with the script's id instead of a job id.
+    """
     return f"{script_id}/kept/{digest[:20].hex()}"
 
 
@@ -127,12 +136,12 @@ def last_part(name: str) -> str:
 
 
 def dataset_block(job_id: str, number: int, choice: int = 0) -> str:
-    """A block that outlives the job until it is deleted, because other jobs read it."""
+    """Return the name of a dataset block, which outlives its job so that others can read it."""
     return _chosen(f"{job_id}/data/{number}", choice)
 
 
 def map_outputs(job_id: str) -> str:
-    """The prefix of a job's map outputs."""
+    """Return the prefix of a job's map outputs."""
     return f"{job_id}/map/"
 
 
@@ -141,36 +150,43 @@ def map_output(attempt: AttemptId) -> str:
 
 
 def journals(attempt: AttemptId) -> str:
-    """The prefix of the journals of calls for an attempt's split."""
+    """Return the prefix of the call journals for an attempt's split."""
     return f"{attempt.job_id}/calls/{attempt.stage}-{attempt.task}/"
 
 
 def result(
     attempt: AttemptId, choice: int = 0, *, intermediate: bool = False, piece: int = 0
 ) -> str:
-    """``intermediate``: the attempt's stage is not the last of its job. ``piece``: the record
-    before which a piece of its output ends."""
+    """Return the name of the block with an attempt's result.
+
+    Args:
+        intermediate: whether the attempt's stage is not the job's last stage.
+        piece: for a partial output, the exclusive end of its records.
+    """
     mark = _piece_suffix(piece) + (_INTERMEDIATE if intermediate else "")
     return _chosen(f"{attempt.job_id}/result/{attempt_suffix(attempt)}{mark}", choice)
 
 
 def saved_result(attempt: AttemptId, choice: int = 0) -> str:
-    """Files that are written before the last stage. They outlast the output of their own stage."""
+    """Return the block name for files written before the last stage, which outlive their stage."""
     return _chosen(f"{attempt.job_id}/result/saved.{attempt_suffix(attempt)}", choice)
 
 
 def result_parts(job_id: str, epoch: int) -> str:
-    """The list of a large result's parts, made by the master of an epoch."""
+    """Return the name of the block in which an epoch's master lists a large result's parts."""
     return f"{job_id}/parts/{epoch}"
 
 
 def sample(attempt: AttemptId) -> str:
-    """The sample of the keys in an attempt's result."""
+    """Return the name of the block with a sample of the keys in an attempt's result."""
     return f"{result(attempt, intermediate=True)}.sample"
 
 
 def bad_records(attempt: AttemptId, piece: int = 0) -> str:
-    """What an attempt has skipped. Unlike the output of its stage, it lasts as long as the job."""
+    """Return the name of the block with an attempt's skipped records.
+
+    Unlike the stage's output, this block lasts as long as the job.
+    """
     suffix = attempt_suffix(attempt) + _piece_suffix(piece)
     return f"{attempt.job_id}/result/bad.{attempt.phase}.{suffix}"
 
@@ -180,17 +196,17 @@ def _piece_suffix(end: int) -> str:
 
 
 def bad_record_list(job_id: str, epoch: int) -> str:
-    """The list of a job's blocks with bad records, made by the master of an epoch."""
+    """Return the name of the block in which an epoch's master lists the bad-record blocks."""
     return f"{job_id}/parts/{epoch}.bad"
 
 
 def stage_end(job_id: str, epoch: int, stage: int) -> str:
-    """The end of a stage, as the master of an epoch has decided it."""
+    """Return the name of the block in which an epoch's master stores a stage's summary."""
     return f"{job_id}/parts/{epoch}.{stage}"
 
 
 def stage_prefixes(job_id: str, shuffles: Iterable[int], outputs: Iterable[int]) -> list[str]:
-    """The prefixes of the map outputs of some stages, and of the output of some."""
+    """Return the prefixes of the map outputs of ``shuffles`` and the results of ``outputs``."""
     return [
         *(f"{job_id}/map/{stage}-" for stage in shuffles),
         *(f"{job_id}/result/{stage}-" for stage in outputs),
@@ -202,14 +218,14 @@ def _chosen(name: str, choice: int) -> str:
 
 
 def attempt_suffix(attempt: AttemptId) -> str:
-    """A name that no other attempt of the job in the same phase has."""
+    """Return a suffix that is unique among the job's attempts in the same phase."""
     part = f".{attempt.first}" if attempt.first else ""
     stage = f"{attempt.stage}-" if attempt.stage else ""
     return f"{stage}{attempt.task}.{attempt.epoch}.{attempt.number}{part}"
 
 
 class CacheEntryName(NamedTuple):
-    """The parts of the name of a block that holds an entry of the cache."""
+    """The components of the name of a block that holds a cache entry."""
 
     key: str
     name: str
@@ -217,7 +233,7 @@ class CacheEntryName(NamedTuple):
 
 
 def cache_group(random: bytes) -> str:
-    """The id of a group of cache entries. It takes the place of a job's id in their names."""
+    """Return the id of a group of cache entries, which replaces the job id in their names."""
     return (_CACHE_PREFIX + random.hex())[:64]
 
 
@@ -226,7 +242,7 @@ def is_cache_group(text: str) -> bool:
 
 
 def cache_label(group: str) -> str:
-    """The block with the name of the job that has made a group."""
+    """Return the name of the block that stores the name of the job that created a group."""
     return f"{group}/label"
 
 
@@ -235,32 +251,32 @@ def cache_entry(group: str, key: str, name: str, stored_at_us: int) -> str:
 
 
 def parse_cache_entry(block: str) -> CacheEntryName | None:
-    """The parts of the name of a cache entry's block; None for any other name."""
+    """Parse the name of a cache entry's block, or return None for any other name."""
     match = re.fullmatch(_CACHE_ENTRY, block) if block.startswith(_CACHE_PREFIX) else None
     return None if match is None else CacheEntryName(match[1], match[2], int(match[3], 16))
 
 
 def is_cache_block(name: str) -> bool:
-    """Whether the block is an entry of the cache, or the label of a group."""
+    """Return whether a block is a cache entry or the label of a cache group."""
     group = job_of(name)
     return is_cache_group(group) and (name == cache_label(group) or bool(parse_cache_entry(name)))
 
 
 class NamesByJob:
-    """Finds all names of a job without searching the names of other jobs.
+    """An index of block names by job id.
 
-    Not thread-safe: the owner holds a lock.
+    Not thread-safe: the owner must hold a lock.
     """
 
     def __init__(self) -> None:
-        self._jobs: dict[str, dict[str, None]] = {}  # the names of each job, in order
+        self._jobs: dict[str, dict[str, None]] = {}  # job id -> names, in insertion order
 
     def add(self, name: str) -> None:
-        """Add a name, if it is new."""
+        """Add a name if it is not already present."""
         self._jobs.setdefault(job_of(name), {})[name] = None
 
     def discard(self, name: str) -> None:
-        """Remove a name, if it is there."""
+        """Remove a name if it is present."""
         job_id = job_of(name)
         of_job = self._jobs.get(job_id, {})
         of_job.pop(name, None)
@@ -271,7 +287,7 @@ class NamesByJob:
         return list(self._jobs.get(job_id, ()))
 
     def beginning_with(self, prefix: str) -> list[str]:
-        """The names with this prefix. This is fast if the prefix contains a whole job id."""
+        """Return the names with this prefix. This is fast if the prefix has a complete job id."""
         job_id = job_of(prefix)
         if job_id != prefix or is_job_id(prefix):
             return [name for name in self._jobs.get(job_id, ()) if name.startswith(prefix)]

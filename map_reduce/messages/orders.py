@@ -13,18 +13,20 @@ from map_reduce.messages.work import AttemptId, MapOutput, Outcome, Rest, Runnin
 
 
 class Queued(Response, frozen=True):
-    """The order was accepted, and waits: attempts of other jobs use all the node's slots."""
+    """Response: the order was accepted but must wait, because other jobs occupy all slots."""
 
 
 Answer = Done | Queued | Busy | No | JobOver | NoJob
-"""The answer to an order or a report."""
+"""The response to a single order or report."""
 
 
 class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Stop the attempt if it runs; it is not reported. -> Done, No
+    """Order: stop an attempt if it is running, without reporting it. Response: Done or No.
 
-    ``epoch`` is the master's. ``if_waiting``: only if it still waits for a slot; otherwise the
-    answer is No, and the attempt goes on.
+    Attributes:
+        epoch: the master's epoch.
+        if_waiting: only stop the attempt if it is still waiting for a slot. Otherwise the response
+            is No, and the attempt continues.
     """
 
     attempt: AttemptId
@@ -33,10 +35,12 @@ class StopAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class AllowCalls(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Change or renew the attempt's share of its stage's concurrency and rate. -> Done, No
+    """Order: change or renew an attempt's call quota. Response: Done or No.
 
-    ``has_idle_slots``: the attempt should share a long rest of its work. That is no order of its
-    own, because a node of version 0.6 could not read the batch with it.
+    Attributes:
+        has_idle_slots: slots are idle, so the attempt should return some of its records if much
+            work remains. This is not a separate order type, because a node of version 0.6 could not
+            decode a batch that contained one.
     """
 
     attempt: AttemptId
@@ -49,19 +53,19 @@ Order = StartAttempt | StopAttempt | AllowCalls
 
 
 class OrderAttempts(NodeRequest, frozen=True):
-    """Orders from the masters on one node to another node, carried out in order. -> Answers"""
+    """A batch of orders from one node's masters, to be executed in order. Response: Answers."""
 
     orders: tuple[Order, ...]
 
 
 class Answers(Response, frozen=True):
-    """The answers to the orders or reports of a request, in order."""
+    """The responses to a batch of orders or reports, in the same order."""
 
     answers: tuple[Answer, ...]
 
 
 class OutputKey(msgspec.Struct, frozen=True, array_like=True):
-    """A map output of a job, identified by the attempt that made it."""
+    """Identifies a map output within a job by the attempt that produced it."""
 
     task: int
     number: int
@@ -70,13 +74,17 @@ class OutputKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AdoptJob(NodeRequest, frozen=True):
-    """The sender is the job's new master: continue its attempts, and report to the sender.
-    -> JobAdopted, No
+    """Notify a node that the sender is a job's new master. Response: JobAdopted or No.
 
-    ``committed_maps`` and ``committed_finals`` have a bit for each completed task; the lowest bit
-    of the first byte is task 0's. ``committed_parts`` are the completed map tasks that do not begin
-    with their split: its number, and that of their first record. ``outputs`` are the map outputs
-    that count and should be at the receiving node.
+    The node continues the job's attempts, and reports them to the sender.
+
+    Attributes:
+        committed_maps, committed_finals: bitmaps of the completed tasks. Task 0 is the lowest bit
+            of the first byte.
+        outputs: the committed map outputs that the receiving node should have.
+        committed_parts: the completed map tasks that start in the middle of their split, as (split
+            number, first record).
+        stage: the stage that all these tasks belong to.
     """
 
     job_id: str
@@ -86,11 +94,11 @@ class AdoptJob(NodeRequest, frozen=True):
     committed_finals: bytes
     outputs: tuple[OutputKey, ...]
     committed_parts: tuple[tuple[int, int], ...] = ()
-    stage: int = 0  # to which all these tasks belong
+    stage: int = 0
 
 
 class AttemptsBegun(msgspec.Struct, frozen=True, array_like=True):
-    """The master of ``epoch`` has begun at least ``count`` attempts at a task."""
+    """Records that the master of ``epoch`` has started at least ``count`` attempts at a task."""
 
     phase: str
     task: int
@@ -100,15 +108,20 @@ class AttemptsBegun(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetRestoredWork(NodeRequest, frozen=True):
-    """What does the node have of a job's stage from before its start? -> RestoredWork"""
+    """Request the work on a stage that a node kept across a restart. Response: RestoredWork."""
 
     job_id: str
     stage: int = 0
 
 
 class RestoredWork(Response, frozen=True):
-    """``outputs`` are the names of intact map outputs, without the job's id, and ``begun`` the
-    attempts that the node had accepted. Unless ``is_complete``, more outputs are being checked."""
+    """The work on a stage that a node has kept from before its restart.
+
+    Attributes:
+        outputs: the names of the intact map outputs, without the job id.
+        begun: the attempts that the node had accepted.
+        is_complete: False if more outputs are still being verified.
+    """
 
     outputs: tuple[str, ...] = ()
     begun: tuple[AttemptsBegun, ...] = ()
@@ -116,10 +129,16 @@ class RestoredWork(Response, frozen=True):
 
 
 class JobAdopted(Response, frozen=True):
-    """``attempts`` run here, or have ended and are reported again; ``lost`` are the ``outputs``
-    that are missing here. ``ends`` has, for each attempt, the record before which it ends, or None
-    for the end of its split; it is empty if all are None. ``restored`` is what the node has from
-    before its start."""
+    """A node's response to a job's new master.
+
+    Attributes:
+        attempts: the attempts that are running on the node, or that have finished and will be
+            reported again.
+        lost: the ``AdoptJob.outputs`` that the node does not have.
+        ends: for each attempt, the exclusive end of its records, or None for the end of its split.
+            It is empty if all values are None.
+        restored: the work that the node has kept from before its restart.
+    """
 
     attempts: tuple[AttemptId, ...]
     lost: tuple[OutputKey, ...]
@@ -128,9 +147,10 @@ class JobAdopted(Response, frozen=True):
 
 
 class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The outcome of an attempt, for the job's master. -> Done, JobOver, NoJob, Busy
+    """Report: an attempt has finished. Response: Done, JobOver, NoJob or Busy.
 
-    ``pieces`` are all that it has made, since this report can overtake theirs.
+    ``pieces`` repeats all of the attempt's partial outputs, because this report can overtake the
+    reports about them.
     """
 
     attempt: AttemptId
@@ -141,9 +161,10 @@ class AttemptEnded(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class PiecesMade(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """To the job's master: the outputs of the next records of a running attempt. Each has the span
-    of its records in its part. They begin with the first piece that this master has not confirmed.
-    -> as AttemptEnded
+    """Report: a running attempt has produced partial outputs. Responses as for AttemptEnded.
+
+    Each output carries the span of its records in its part. The list starts with the first output
+    that this master has not acknowledged.
     """
 
     attempt: AttemptId
@@ -153,9 +174,10 @@ class PiecesMade(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """To the job's master: this attempt will not map the ``rest``. -> as AttemptEnded
+    """Report: an attempt will not map the records in ``rest``. Responses as for AttemptEnded.
 
-    The attempt's output says this, too. This report is earlier, so that others can start.
+    The attempt's output says so too, but this report is sent earlier, so that other attempts can
+    start on those records.
     """
 
     attempt: AttemptId
@@ -165,7 +187,10 @@ class GivenBack(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class RoomAgain(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The node has free slots again, after it had refused the master's work. -> as AttemptEnded"""
+    """Report: a node that rejected the master's orders has free capacity again.
+
+    Responses as for AttemptEnded.
+    """
 
     job_id: str
     node: Member
@@ -175,14 +200,15 @@ AttemptReport = AttemptEnded | GivenBack | PiecesMade | RoomAgain
 
 
 class ReportAttempts(NodeRequest, frozen=True):
-    """Reports from one node to the masters on another. -> Answers"""
+    """A batch of reports for the masters on one node. Response: Answers."""
 
     reports: tuple[AttemptReport, ...]
 
 
 class AttemptsRunning(NodeRequest, frozen=True):
-    """A node's sign of life to a job's master, with its attempts' progress.
-    -> Done, JobOver, NoJob
+    """A node's heartbeat to a job's master, with the progress of the job's attempts.
+
+    Response: Done, JobOver or NoJob.
     """
 
     job_id: str
@@ -191,10 +217,13 @@ class AttemptsRunning(NodeRequest, frozen=True):
 
 
 class DeleteStageData(NodeRequest, frozen=True):
-    """To every node: no later stage of this job needs the map outputs of the stages ``shuffles``,
-    or the output of the stages ``outputs``. -> Done
+    """Ask every node to delete stage data that no later stage needs. Response: Done.
 
-    Like EndJob, it is sent only after the job's record says so.
+    Like EndJob, this is only sent after the job's record confirms it.
+
+    Attributes:
+        shuffles: the stages whose map outputs are obsolete.
+        outputs: the stages whose output is obsolete.
     """
 
     job_id: str
@@ -203,11 +232,14 @@ class DeleteStageData(NodeRequest, frozen=True):
 
 
 class EndJob(NodeRequest, frozen=True):
-    """To every node: stop the job's attempts, delete its map outputs. -> Done
+    """Ask every node to stop a job's attempts and delete its map outputs. Response: Done.
 
-    It has no epoch, because it is sent only after the job's record says that the job has ended, or
-    that no client needs it. ``blocks``: delete everything stored for the job, its records too.
-    ``past``: the PastJob that remains; b"" if it was sent earlier.
+    This message needs no epoch, because it is only sent after the job's record says that the job
+    has finished, or that no client needs it.
+
+    Attributes:
+        blocks: whether to delete all of the job's stored data, including its records.
+        past: the encoded PastJob for the history, or b"" if it was sent earlier.
     """
 
     job_id: str

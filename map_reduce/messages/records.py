@@ -1,8 +1,8 @@
-"""Messages about records, which a group of replicas keeps by Paxos.
+"""Messages about records, which a group of replicas maintains with Paxos.
 
-All but :class:`GetReplica` are requests of a proposer to one *replica*, and its answers.
-A request names the identity of its replica. A node with another identity at that address answers
-:class:`~map_reduce.messages.No`, and never in the old replica's place.
+Apart from :class:`GetReplica`, they are a proposer's requests to one *replica*, and the responses.
+A request names the identity of the intended replica. If the node at that address has a different
+identity, it responds with :class:`~map_reduce.messages.No`, and never on the old replica's behalf.
 """
 
 import msgspec
@@ -12,12 +12,12 @@ from map_reduce.messages.identifiers import Address, Member
 
 
 class Replica(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A node's memory of records, until it is lost.
+    """Identifies a node's record storage for as long as that storage exists.
 
-    ``identity`` (63 bits) is a random number that is drawn when the memory is created, and stored
-    in it. After a restart that finds the memory, the replica is the same, even at another address;
-    otherwise it is a new one. So replicas are equal if their identities are. The address is where
-    to ask first.
+    ``identity`` is a random 63-bit number that is chosen when the storage is created, and saved in
+    it. A node that restarts with its storage intact is the same replica, even at another address;
+    otherwise it is a new replica. Replicas therefore compare equal if their identities do. The
+    address is only a hint about where to look first.
     """
 
     address: Address
@@ -34,15 +34,18 @@ class Replica(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 Config = tuple[Replica, ...]
-"""Replicas that decide by majority: distinct, at least one."""
+"""A non-empty group of distinct replicas that decide by majority."""
 
 
 class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The number of one attempt to change a record; never used twice.
+    """A Paxos ballot number, which is unique to one attempt to change a record.
 
-    ``epoch`` is at least that of the configuration that was read. ``proposer`` is an incarnation of
-    a *process* (not of its memory), so that a restart cannot repeat a ballot. ``step`` counts the
-    further writes of that proposer: no ballot of another one is between two steps.
+    Attributes:
+        epoch: at least the epoch of the configuration that the proposer read.
+        proposer: identifies one run of a *process*, rather than its storage, so that a restart
+            cannot reuse a ballot.
+        step: counts the proposer's follow-up writes. No other proposer's ballot sorts between two
+            steps.
     """
 
     epoch: int
@@ -52,19 +55,23 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 NO_BALLOT = Ballot(0, 0, Member(Address("", 0), 0))
-"""Lower than every ballot."""
+"""A sentinel that is lower than every real ballot."""
 
 
 class RecordState(msgspec.Struct, frozen=True, array_like=True):
-    """A record at one point of its history, with the members that decide about it.
+    """One version of a record, together with the replicas that decide on it.
 
-    ``configs`` is (C,), or (C, C') while the members change from C to C'; ``epoch`` counts those
-    changes, two for each replacement. ``version`` counts all changes, and ``writers`` are the
-    ballots at which the last of them were first written, newest last. ``born`` are the members in
-    the birth certificate, so the state is enough to reach the record.
+    Attributes:
+        value: the record's value, or None if it was never written.
+        configs: (C,), or (C, C') while the membership changes from C to C'.
+        epoch: the number of configuration changes, two per replacement.
+        version: the total number of changes.
+        writers: the ballots at which the most recent changes were first written, newest last.
+        born: the members in the birth certificate, so that the state alone suffices to reach the
+            record.
     """
 
-    value: bytes | None  # None: never written
+    value: bytes | None
     configs: tuple[Config, ...]
     epoch: int
     version: int
@@ -74,11 +81,11 @@ class RecordState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetReplica(ClientRequest, frozen=True):
-    """Ask a node for its replica. -> ReplicaIs; No if the replica has failed"""
+    """Request a node's replica identity. Response: ReplicaIs, or No if the replica has failed."""
 
 
 class ReplicaIs(Response, frozen=True):
-    """The receiving node's replica."""
+    """Response: the replica of the node that received the request."""
 
     replica: Replica
 
@@ -92,8 +99,10 @@ class RecordLine(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ListRecords(ClientRequest, frozen=True):
-    """Ask which records a replica holds, in the order of their names, after this one. Used to
-    inspect a ring. -> RecordLines"""
+    """List a replica's records whose names sort after ``after``. Response: RecordLines.
+
+    This is used to inspect a ring.
+    """
 
     after: str
 
@@ -105,16 +114,19 @@ class RecordLines(Response, frozen=True):
 
 
 class GetRecord(ClientRequest, frozen=True):
-    """Read a replica's state of a record, without a promise. -> RecordHeld, RecordBuried"""
+    """Read a replica's state of a record, without obtaining a promise.
+
+    Response: RecordHeld or RecordBuried.
+    """
 
     name: str
     identity: int
 
 
 class PrepareRecord(NodeRequest, frozen=True):
-    """Promise to accept nothing below this ballot (phase 1).
+    """Paxos phase 1: ask a replica to promise that it accepts no ballot below this one.
 
-    -> RecordHeld, RecordConflict, RecordBuried
+    Response: RecordHeld, RecordConflict or RecordBuried.
     """
 
     name: str
@@ -123,9 +135,9 @@ class PrepareRecord(NodeRequest, frozen=True):
 
 
 class AcceptRecord(NodeRequest, frozen=True):
-    """Accept this state at this ballot (phase 2).
+    """Paxos phase 2: ask a replica to accept this state at this ballot.
 
-    -> RecordAccepted, RecordConflict, RecordBuried
+    Response: RecordAccepted, RecordConflict or RecordBuried.
     """
 
     name: str
@@ -135,21 +147,22 @@ class AcceptRecord(NodeRequest, frozen=True):
 
 
 class RecordHeld(Response, frozen=True):
-    """The last state that the replica accepted. After PrepareRecord, this is also its promise."""
+    """The last state that a replica accepted. As a response to PrepareRecord, also a promise."""
 
-    accepted: Ballot  # NO_BALLOT if it accepted nothing; then state is None
+    accepted: Ballot
+    """The ballot of ``state``. If nothing was accepted, it is NO_BALLOT and ``state`` is None."""
     state: RecordState | None
 
 
 class RecordAccepted(Response, frozen=True):
-    """The state is accepted and on disk."""
+    """Response: the replica has accepted the state and written it to disk."""
 
 
 class RecordBuried(Response, frozen=True):
-    """The record was deleted long ago; the replica remembers nothing else about it."""
+    """Response: the record was deleted long ago, and the replica only has a tombstone for it."""
 
 
 class RecordConflict(Response, frozen=True):
-    """The replica has promised another proposer a higher ballot."""
+    """Response: the replica has promised a higher ballot to another proposer."""
 
     promised: Ballot

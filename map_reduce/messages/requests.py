@@ -1,6 +1,7 @@
-"""All messages, as one type for the transport and one name space for nodes and clients."""
+"""Re-exports all message types in one namespace, and defines the transport's request envelope."""
 
-# ruff: noqa: F403, F405  this module gathers the names of its package
+# This module re-exports the names of the whole package, so it uses star imports.
+# ruff: noqa: F403, F405
 
 from __future__ import annotations
 
@@ -43,17 +44,17 @@ BULK: tuple[type[Message], ...] = (
     GetLoopData,
     AwaitLoopAnswers,
 )
-"""Requests on the bulk plane, where they cannot delay others."""
+"""Request types that use the bulk plane, so that they cannot delay other requests."""
 
 HELD = (GetJob, GetCheck, GetLoopEvents, AttendLoop, BuildBlocks, AttendParts)
-"""Requests whose answer can be held back for up to ``hold_s``, until there is news."""
+"""Long-poll request types, which a node can hold for up to ``hold_s`` until it has an update."""
 
 HOLD_S_MAX = 60.0
-"""The longest time for which a node waits for news, even if the request allows more."""
+"""Maximum time that a node holds a long-poll request, even if the request allows more."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """A message with its sender. A client is in no cluster: cluster_id "", sender None."""
+    """A message with its sender. For a client, ``cluster_id`` is "" and ``sender`` is None."""
 
     cluster_id: str
     sender: Member | None

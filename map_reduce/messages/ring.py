@@ -7,7 +7,7 @@ from map_reduce.messages.identifiers import Address, Member
 
 
 class Ping(ClientRequest, frozen=True):
-    """Ask whether the member answers. -> Pong"""
+    """Check whether a member is alive. Response: Pong."""
 
 
 class Pong(Response, frozen=True):
@@ -15,18 +15,20 @@ class Pong(Response, frozen=True):
 
 
 class GetNeighbours(ClientRequest, frozen=True):
-    """Ask for a member's place in the ring. -> Neighbours"""
+    """Request a member's predecessor and successors. Response: Neighbours."""
 
 
 class Neighbours(Response, frozen=True):
     member: Member
     predecessor: Member | None
-    successors: tuple[Member, ...]  # nearest first, without the member itself unless alone
+    successors: tuple[Member, ...]  # nearest first; includes the member only if it is alone
 
 
 class GetPlace(ClientRequest, frozen=True):
-    """Ask for all that a member knows of its place, even during a change. Used to inspect a ring;
-    members use GetNeighbours. -> Place"""
+    """Request a member's full view of its ring position, even during a change. Response: Place.
+
+    This is used to inspect a ring. Members use GetNeighbours instead.
+    """
 
 
 class Place(Response, frozen=True):
@@ -35,19 +37,22 @@ class Place(Response, frozen=True):
     cut_off: bool
     predecessor: Member | None
     successors: tuple[Member, ...]
-    suspects: tuple[Member, ...]  # known members whose last request failed
-    dead: tuple[Member, ...]  # known members that it considers dead
+    suspects: tuple[Member, ...]  # members to which the last request failed
+    dead: tuple[Member, ...]  # members that this member considers dead
     contacts: tuple[Address, ...]  # other known addresses
 
 
 class Notify(NodeRequest, frozen=True):
-    """The sender believes that it is the receiver's predecessor (Zave's rectify). -> Done"""
+    """Notify a member that the sender may be its predecessor (Zave's rectify).
+
+    Response: Done.
+    """
 
     member: Member
 
 
 class Leaving(NodeRequest, frozen=True):
-    """The sender leaves in order, and names its neighbours on both sides. -> Done"""
+    """Announce that the sender is leaving gracefully, and name its neighbours. Response: Done."""
 
     member: Member
     predecessor: Member | None
@@ -55,60 +60,79 @@ class Leaving(NodeRequest, frozen=True):
 
 
 class FindSuccessor(ClientRequest, frozen=True):
-    """One step of an iterative lookup. -> Route"""
+    """Perform one step of an iterative Chord lookup. Response: Route."""
 
     target: Bytes20
 
 
 class Route(Response, frozen=True):
-    """If ``owns``, members[0] is the owner of the target and the rest are its successors in order.
-    Otherwise, they are members closer to the target, best first, to ask next."""
+    """The result of one lookup step.
+
+    If ``owns`` is true, ``members[0]`` owns the target and the rest are its successors, in order.
+    Otherwise ``members`` are closer to the target and should be queried next, best first.
+    """
 
     owns: bool
     members: tuple[Member, ...]
 
 
 class HeardOf(NodeRequest, frozen=True):
-    """Ask for the last signs of life of members that the sender cannot reach. -> Accounts"""
+    """Ask a witness when it last heard from members that the sender cannot reach.
+
+    Response: Accounts.
+    """
 
     members: tuple[Member, ...]
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True):
-    """A witness's report about a suspected member: its own last contact with it."""
+    """A witness's report of its own last contact with a suspected member.
+
+    Attributes:
+        ago_s: the time since the witness last heard from this incarnation, or None if it never has.
+        failing: whether the witness's last request to the member failed.
+        refused: whether that request failed because no process listens at the member's address.
+        ended: whether the member has left, or the witness has heard from a later incarnation.
+    """
 
     member: Member
-    ago_s: float | None  # since the last sign of life of this incarnation; None: never
-    failing: bool  # the last request to it failed
-    refused: bool  # because no process listens at its address
-    ended: bool  # it left, or a later incarnation was heard
+    ago_s: float | None
+    failing: bool
+    refused: bool
+    ended: bool
 
 
 class Accounts(Response, frozen=True):
-    """One account for each member in the request. Accounts are missing if the answering member is
-    in no ring, and so cannot confirm anything."""
+    """A witness's reports, one for each member in the request.
+
+    They are omitted if the witness is not in a ring, and so cannot confirm anything.
+    """
 
     accounts: tuple[Account, ...]
 
 
 class Sighting(msgspec.Struct, frozen=True, array_like=True):
-    """A gossiped statement that a member is alive or gone.
+    """A gossiped claim that a member is alive or gone.
 
-    ``dht/ring/view.py`` says which of two statements counts.
+    ``dht/ring/view.py`` defines which of two conflicting claims wins.
+
+    Attributes:
+        silent_s: for a member that is gone, how long it has been unresponsive.
+        left: for a member that is gone, whether it left gracefully rather than died.
     """
 
     member: Member
     version: int
     gone: bool
-    silent_s: float  # if gone: how long it has been silent
-    left: bool = False  # if gone: it said that it leaves, and did not die
+    silent_s: float
+    left: bool = False
 
 
 class Gossip(NodeRequest, frozen=True):
-    """Exchange news about the ring's members. -> Gossiped
+    """Exchange updates about the ring's membership. Response: Gossiped.
 
-    ``digests`` are 64 bits each, of the members in each sector; empty if they should not be
-    compared.
+    ``digests`` has a 64-bit digest of the members in each sector. It is empty if the views should
+    not be compared.
     """
 
     news: tuple[Sighting, ...]
@@ -116,7 +140,7 @@ class Gossip(NodeRequest, frozen=True):
 
 
 class Gossiped(Response, frozen=True):
-    """``rest``: all sightings of the sectors whose digests differ."""
+    """Response to Gossip. ``rest`` has all sightings in the sectors whose digests differ."""
 
     news: tuple[Sighting, ...]
     rest: tuple[Sighting, ...]
