@@ -99,7 +99,7 @@ class ReadCached(ClientRequest, frozen=True):
     def __post_init__(self) -> None:
         if sum(length_bytes for _, _, length_bytes in self.rows) > PIECE_BYTES_MAX:
             raise ValueError(f"more than {PIECE_BYTES_MAX} bytes in one request")
-        if any(place >= len(self.names) for place, _, _ in self.rows):
+        if any(index >= len(self.names) for index, _, _ in self.rows):
             raise ValueError("a range refers to a block that the request does not name")
 
 

@@ -344,12 +344,11 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def _pipeline_fraction(self) -> float:
-        of_calls = [stage.fraction for stage in self.stages if stage.has_calls]
-        if not of_calls:
+        call_fractions = [stage.fraction for stage in self.stages if stage.has_calls]
+        if not call_fractions:
             return self._stages_fraction
-        return (
-            CALLS_SHARE * sum(of_calls) / len(of_calls) + (1 - CALLS_SHARE) * self._stages_fraction
-        )
+        weighted_calls = CALLS_SHARE * sum(call_fractions) / len(call_fractions)
+        return weighted_calls + (1 - CALLS_SHARE) * self._stages_fraction
 
     @property
     def _stages_fraction(self) -> float:
