@@ -1,6 +1,6 @@
-"""Descriptions of splits, the inputs of map tasks.
+"""Defines the kinds of splits, which are the inputs of map tasks.
 
-They are stored in job specifications, so their names and the order of their fields are a format.
+Splits are stored in job specifications, so their class names and field order must not change.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,9 +15,9 @@ _Split = TypeVar("_Split", bound="Split")
 
 
 class BlockRef(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A block's name, its length and the digest of its bytes (``messages/identifiers.py``).
+    """A reference to a block: its name, size and digest (``messages/identifiers.py``).
 
-    If the bytes are compressed, ``plain_bytes`` is the length of the original ones; otherwise 0.
+    ``plain_bytes`` is the uncompressed size if the block is compressed, and otherwise 0.
     """
 
     name: str
@@ -27,21 +27,24 @@ class BlockRef(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
 
     @property
     def content_bytes(self) -> int:
-        """The length that a reader gets. Plans use it, so that compression does not change them."""
+        """The uncompressed size. Planning uses it, so that compression does not affect plans."""
         return self.plain_bytes or self.size_bytes
 
     @property
     def stored(self) -> "BlockRef":
-        """The block as stores and transfers know it: they do not look into its bytes."""
+        """This reference without ``plain_bytes``, for stores and transfers, which never
+        decompress."""
         return BlockRef(self.name, self.size_bytes, self.digest)
 
 
 class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """A few items inside the job's specification.
+    """A split of a few items that are embedded in the job's specification.
 
-    ``data`` is a pickled list of items (``keyed`` false: keys are first_index, first_index + 1, …)
-    or of (key, value). ``picked``: they are from all parts of the input, as (key, value, file,
-    number), with their origin (``counters.py``).
+    Attributes:
+        data: a pickled list of items, or of (key, value) pairs if ``keyed`` is true.
+        first_index: if the items have no keys, they get the keys first_index, first_index + 1, …
+        picked: whether the items were picked from all over the input. Each is then (key, value,
+            file, number), which includes its origin (``counters.py``).
     """
 
     data: bytes
@@ -51,15 +54,15 @@ class InlineItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
     picked: bool = False
 
     def in_block(self, ref: BlockRef, *, lasting: bool = False) -> "BlockItems":
-        """The same items with ``data`` in that block."""
+        """Return an equivalent split whose data is stored in the block ``ref``."""
         rest = {name: getattr(self, name) for name in self.__struct_fields__ if name != "data"}
         return BlockItems(ref=ref, lasting=lasting, **rest)
 
 
 class BlockItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Like InlineItems, but the pickled list is in a block of the ring.
+    """A split like InlineItems, but with the pickled list stored in a block.
 
-    ``lasting``: the block outlives the job, and other jobs read it, too.
+    ``lasting`` is true if the block outlives the job, so that other jobs can read it too.
     """
 
     ref: BlockRef
@@ -71,13 +74,16 @@ class BlockItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """(key, result) pairs that other jobs have made: pickled ([keys], [values]), one after another,
-    inline or in a block of another job.
+    """A split of (key, result) pairs that another job or stage has produced.
 
-    With a ``first_index``, they are the items of a pipeline, numbered from there: each pair, or
-    each value if there are no keys or if the keys are the items' origins (``has_origins``).
+    The data is a sequence of pickled ([keys], [values]), either inline or in that job's block.
 
-    If it has ``pieces``, its data is these bytes and blocks, which a node joins in one file.
+    Attributes:
+        first_index: if set, the split holds pipeline items, which are numbered from this index. An
+            item is a pair, or only the value if there are no keys or the keys are origins.
+        has_origins: whether the keys are the items' origins.
+        pieces: if not empty, the data consists of these byte strings and blocks, which a node
+            concatenates into one file.
     """
 
     inline: bytes
@@ -89,152 +95,218 @@ class PartItems(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ColumnType(msgspec.Struct, frozen=True, array_like=True):
-    """The type of a column of CSV (``readers/csv/cell_types.py``)."""
+    """The type of a CSV column (``readers/csv/cell_types.py``).
+
+    Attributes:
+        type: the name of a class, such as "Decimal", or "function" for a converter.
+        form: for numbers, the decimal mark. For inferred timestamps, whether they have a time zone.
+        function: the index of the user's function among the job's converters.
+    """
 
     name: str
-    type: str  # the name of a class, such as "Decimal"; or "function"
-    form: str = ""  # of numbers: their decimal mark; of inferred timestamps: whether with a zone
-    function: int = 0  # the number of the user's function among the job's converters
+    type: str
+    form: str = ""
+    function: int = 0
 
 
 class CellRules(msgspec.Struct, frozen=True, array_like=True):
-    """The arguments ``types``, ``missing``, ``columns`` and ``empty_rows`` of ``Csv``."""
+    """The ``types``, ``missing``, ``columns`` and ``empty_rows`` arguments of ``Csv``.
+
+    Attributes:
+        columns: the columns to read, or () for all.
+        is_settled: whether the decimal marks and inferred types have been determined from a sample.
+        named: if ``is_inferred``, the columns whose types the user has specified.
+        unseen: the inferred columns that had no value in the sample.
+        empty_rows: "skip" or "keep". With "", empty rows are kept with a warning.
+    """
 
     types: tuple[ColumnType, ...] = ()
     missing: tuple[str, ...] = ()
-    columns: tuple[str, ...] = ()  # () means all
+    columns: tuple[str, ...] = ()
     is_inferred: bool = False
-    is_settled: bool = False  # whether a sample has given the decimal marks and inferred types
-    named: tuple[str, ...] = ()  # if ``is_inferred``: the columns whose types the user has named
-    unseen: tuple[str, ...] = ()  # the inferred columns that had no value in the sample
-    empty_rows: str = ""  # "skip" or "keep"; "" keeps them, with a warning
+    is_settled: bool = False
+    named: tuple[str, ...] = ()
+    unseen: tuple[str, ...] = ()
+    empty_rows: str = ""
 
     def infers(self, name: str) -> bool:
-        """Whether the type of this column is inferred, and not named by the user."""
+        """Return whether a column's type is inferred rather than specified by the user."""
         return self.is_inferred and name not in self.named
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True):
-    """The records of a text: its lines, or the values in them."""
+    """Describes how a file's content is parsed into records: as lines, or as structured values.
 
-    kind: str = ""  # a name in ``readers/text/lines.py``
-    separator: str = ""  # of CSV, such as ";" or ", "; "" until it is read from the first row
-    columns: tuple[str, ...] = ()  # of CSV: () until the first row has named them; of tables: some
-    named: bool = True  # rows are dicts; otherwise lists
-    skip: int = 0  # lines above the first row
-    begin: str = ""  # a pattern for the first lines of records
-    escape: str = ""  # of CSV: the character before quotes within quoted fields
-    quoted: bool = True  # whether quotes of CSV enclose fields
-    texts: tuple[str, ...] = ()  # of tables: columns in names of folders that are not all numbers
-    header: tuple[str, ...] = ()  # of CSV: the names as they are written, if ``columns`` differ
-    guesses_title: bool = False  # of CSV: lines above the names are still to be looked for
-    title_lines: int = 0  # of CSV: how many were found
-    guesses_encoding: bool = False  # of CSV: UTF-8 can still become cp1252; cp1252 is a guess
-    has_given_names: bool = False  # of CSV: ``columns`` are the user's
-    any_spelling: bool = False  # of CSV: ``row[name]`` also finds other spellings of a name
-    decimal: str = ""  # of CSV: the decimal mark that the user has named
-    part: str = ""  # the key of a JSON array; the name of a sheet, or "/" and its position
-    members: str = ""  # a pattern for the files to read in archives
-    cells: CellRules | None = None  # of CSV; None if its rows have all cells, as text
-    unread: tuple[str, ...] = ()  # of tables and CSV: columns that no step of a pipeline can see
-    partitions: tuple[tuple[str, str], ...] | None = None  # columns in names of folders, with types
-    decodes_unread: bool = False  # of tables: damage in these columns is noticed too
+    Attributes:
+        kind: the name of a record format in ``readers/text/lines.py``.
+        separator: the CSV delimiter, such as ";" or ", ". It is "" until it has been detected from
+            the first row.
+        columns: for CSV, the column names, or () until the header has been read. For tables, a
+            selection of columns.
+        named: whether rows are dicts rather than lists.
+        skip: the number of lines above the first row.
+        begin: a pattern that matches the first line of each record.
+        escape: the character that escapes quotes within quoted CSV fields.
+        quoted: whether quotes enclose CSV fields.
+        texts: for tables, the partition columns in folder names whose values are not all numbers.
+        header: the CSV column names as written in the file, if they differ from ``columns``.
+        guesses_title: whether title lines above the CSV header still have to be detected.
+        title_lines: the number of title lines that were detected.
+        guesses_encoding: whether a CSV file's encoding is a guess. UTF-8 can then still change to
+            cp1252.
+        has_given_names: whether the user has supplied the CSV ``columns``.
+        any_spelling: whether ``row[name]`` also matches other spellings of a CSV column's name.
+        decimal: the decimal mark that the user has specified for CSV.
+        part: the key of a JSON array, or a sheet's name, or "/" followed by a sheet's position.
+        members: a pattern that selects the files to read from archives.
+        cells: the rules for CSV cells, or None if rows contain all cells as strings.
+        unread: the columns of a table or CSV file that no step of the pipeline can see.
+        partitions: the partition columns in folder names, with their types.
+        decodes_unread: whether a table's ``unread`` columns are decoded anyway, to detect
+            corruption.
+    """
+
+    kind: str = ""
+    separator: str = ""
+    columns: tuple[str, ...] = ()
+    named: bool = True
+    skip: int = 0
+    begin: str = ""
+    escape: str = ""
+    quoted: bool = True
+    texts: tuple[str, ...] = ()
+    header: tuple[str, ...] = ()
+    guesses_title: bool = False
+    title_lines: int = 0
+    guesses_encoding: bool = False
+    has_given_names: bool = False
+    any_spelling: bool = False
+    decimal: str = ""
+    part: str = ""
+    members: str = ""
+    cells: CellRules | None = None
+    unread: tuple[str, ...] = ()
+    partitions: tuple[tuple[str, str], ...] | None = None
+    decodes_unread: bool = False
 
     @property
     def has_types(self) -> bool:
-        """Whether it is CSV with ``types=``."""
+        """Whether the format is CSV with ``types=``."""
         return self.cells is not None and bool(self.cells.types or self.cells.is_inferred)
 
 
 class TextFormat(msgspec.Struct, frozen=True, array_like=True):
-    """The rules that turn a file's bytes into records, for all code in ``map_reduce/readers``.
+    """The rules by which ``map_reduce/readers`` turns a file's bytes into records.
 
-    For a whole file, they are the user's choices, and the file's first bytes determine the rest.
-    For a part, they are complete.
+    For a whole file, these are only the user's choices, and the rest is detected from the file's
+    first bytes. For a part of a file, the rules are complete.
     """
 
     encoding: str = "utf-8"
     errors: str = "strict"
-    compression: str = ""  # for older jobs; the file's first bytes show it
+    compression: str = ""
+    """Only used by jobs of older releases. Compression is detected from the first bytes."""
     line_end: str = "\n"  # or "\r"
     rows: Rows = Rows()
 
 
 class Storage(msgspec.Struct, frozen=True, array_like=True):
-    """Access to a file at an address. It can contain credentials, so it is not shown."""
+    """The settings for accessing a remote file. ``repr()`` hides them, as they can hold
+    credentials.
 
-    address: str = ""  # if the split's path leaves out its secret parts
-    options: str = ""  # for its file system, as JSON
+    Attributes:
+        address: the full URL, if the split's path omits its secret parts.
+        options: the options for the file system, as JSON.
+    """
+
+    address: str = ""
+    options: str = ""
 
     def __repr__(self) -> str:
         return "Storage(…)"
 
 
 class FileText(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Lines of a file that the node opens itself: its bytes start … end, cut at line ends.
+    """A split of a file that the node opens itself: the bytes start … end, aligned to lines.
 
-    The fields from ``file_size`` on describe the file at submission, to detect changes; the file
-    may have grown.
+    A compressed file is either a single split, with start 0 and end = file_size, or several splits
+    of its decompressed text. Each of those has the lines that start between ``text_start``
+    (inclusive) and ``text_end`` (exclusive), and its start and end only represent its fraction of
+    the file.
 
-    A compressed file can be one split, with start 0 and end = file_size. Or it has several, which
-    are parts of its decompressed text. Each has the lines that begin from ``text_start`` on and
-    before ``text_end``, and its start and end give its share of the file.
+    Attributes:
+        path: an absolute path or a URL.
+        first_line: the 0-based number of the line at ``start``.
+        file_size, file_mtime_ns: the file's state at submission. Together with ``ending`` and
+            ``fingerprint``, they detect changes. The file is allowed to grow.
+        ending: a checksum of the inode and the last bytes, or of the ETag; 0 if unknown.
+        text_end: 0 means the end of the text.
+        is_numbered: False if the preceding lines were not counted. ``first_line`` is then 0.
+        fingerprint: a local file's fingerprint (``readers/storage/local.py``), or 0 if unknown.
     """
 
-    path: str  # absolute, or an address
+    path: str
     start: int
     end: int
-    first_line: int  # the number, from 0, of the line at start
+    first_line: int
     file_size: int
     file_mtime_ns: int
     format: TextFormat
-    ending: int = 0  # a checksum of the inode and the last bytes, or the ETag; 0 if unknown
+    ending: int = 0
     storage: Storage = Storage()
     text_start: int = 0
-    text_end: int = 0  # 0: the end of the text
-    is_numbered: bool = True  # False: the lines before it are not counted, and first_line is 0
-    fingerprint: int = 0  # of a local file (``readers/storage/local.py``); 0 if unknown
+    text_end: int = 0
+    is_numbered: bool = True
+    fingerprint: int = 0
 
     @property
     def is_of_packed(self) -> bool:
-        """Whether it is a part of a compressed file."""
+        """Whether this split is one of several parts of a compressed file."""
         return self.text_start > 0 or self.text_end > 0
 
 
 class LineCount(msgspec.Struct, frozen=True, array_like=True):
-    """The line ends in a part of a file. ``ends_open``: whether the part ends inside a quoted
-    field if it begins outside of one, and if it begins inside one."""
+    """The number of line breaks in a part of a file.
+
+    ``ends_open`` says whether the part ends inside a quoted field, for two cases: if it starts
+    outside a quoted field, and if it starts inside one.
+    """
 
     lines: Count
     ends_open: tuple[bool, bool] = (False, True)
 
 
 class SmallFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file of FileTexts. The fields from ``size`` on are like FileText's."""
+    """One file of a :class:`FileTexts` split. The fields after ``name`` are as in FileText."""
 
-    name: str  # its path after the prefix
+    name: str  # the path without the common prefix
     size: int
     mtime_ns: int
-    compression: str = ""  # as TextFormat's
+    compression: str = ""  # see ``TextFormat.compression``
     ending: int = 0
     fingerprint: int = 0
 
 
 class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Lines of several files that the node opens itself: all of each, one file after another.
+    """A split of several whole files, which the node opens itself and reads in order.
 
-    Their common parts are stored once, so that a job can have a great many of them.
+    What the files have in common is stored only once, so that a job can have very many of them.
+
+    Attributes:
+        prefix: the common prefix of all paths.
+        encoding, errors: only used by jobs of version 0.1, which have no ``common``.
+        common: a template with the fields that are equal for all files.
     """
 
-    prefix: str  # the beginning of all paths
-    encoding: str  # this and ``errors`` are for jobs of version 0.1, which have no ``common``
+    prefix: str
+    encoding: str
     errors: str
     files: tuple[SmallFile, ...]
-    common: FileText | None = None  # the fields that are equal in all of them
+    common: FileText | None = None
 
     @classmethod
     def of(cls, texts: Sequence[FileText]) -> "FileTexts":
-        """A split of whole files, which all have one format and storage."""
+        """Create a split from whole files, which must all have the same format and storage."""
         first, last = min(text.path for text in texts), max(text.path for text in texts)
         common_letters = takewhile(
             lambda letters: letters[0] == letters[1], zip(first, last, strict=False)
@@ -253,7 +325,7 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
         return cls(prefix, "", "", tuple(files), _split_for_file(texts[0], "", SmallFile("", 0, 0)))
 
     def texts(self) -> Iterator[FileText]:
-        """Each file as its own split."""
+        """Yield a separate split for each file."""
         common = self.common
         if common is None:
             common = FileText("", 0, 0, 0, 0, 0, TextFormat(self.encoding, self.errors))
@@ -262,7 +334,7 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 def _split_for_file(text: FileText, path: str, file: SmallFile) -> FileText:
-    """The split of another whole file of the same kind."""
+    """Return a split for a whole file, using ``text`` as the template for the other fields."""
     return msgspec.structs.replace(
         text,
         path=path,
@@ -275,21 +347,21 @@ def _split_for_file(text: FileText, path: str, file: SmallFile) -> FileText:
 
 
 class BlockText(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Like FileText, with the (decompressed) bytes in a block. ``path`` is only for messages."""
+    """A split like FileText, with the decompressed data in a block. ``path`` is only displayed."""
 
     ref: BlockRef
     path: str
-    start: int  # the position of the block's first byte in the decompressed file
+    start: int  # offset of the block's first byte in the decompressed file
     first_line: int
     format: TextFormat
     lasting: bool = False  # as in BlockItems
 
 
 def without_columns(split: _Split, unread: tuple[str, ...], decodes: bool = False) -> _Split:
-    """Return a split with the same records, whose rows can lack these columns.
+    """Return a split with the same records, whose rows may omit the ``unread`` columns.
 
     Args:
-        decodes: whether damage in them still has to be noticed.
+        decodes: whether corruption in these columns must still be detected.
     """
     replace = msgspec.structs.replace
     if isinstance(split, FileTexts) and split.common is not None:
@@ -303,13 +375,13 @@ def without_columns(split: _Split, unread: tuple[str, ...], decodes: bool = Fals
 class UnreadFile(msgspec.Struct, frozen=True, array_like=True):
     """A file that could not be read when its job was submitted."""
 
-    path: str  # for messages
+    path: str  # only used in error messages
     error: str
-    size_bytes: int = 0  # if a store has told it
+    size_bytes: int = 0  # the size that the storage reported, if any
 
 
 class UnreadFiles(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Unreadable files of a job that can skip bad records: each counts as one record."""
+    """A split of unreadable files, for a job that skips bad records. Each file is one record."""
 
     files: tuple[UnreadFile, ...]
 
@@ -318,8 +390,11 @@ SingleSplit = InlineItems | BlockItems | FileText | FileTexts | BlockText | Part
 
 
 class SplitGroup(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Neighbouring splits whose output is in the cache, and which share a task. Only masters make
-    it (``scheduling/jobs/split_groups.py``). A node joins their blocks in one file."""
+    """Adjacent splits with cached output that share one task.
+
+    Only masters create groups (``scheduling/jobs/split_groups.py``). A node concatenates the
+    splits' blocks into one file.
+    """
 
     splits: tuple[SingleSplit, ...]
 
@@ -328,31 +403,31 @@ Split = SingleSplit | SplitGroup
 
 
 def get_split_block(split: Split) -> BlockRef | None:
-    """The block that contains a split; None if the split is inline or in files."""
+    """Return the block that contains a split, or None if the split is inline or in files."""
     return split.ref if isinstance(split, BlockItems | BlockText | PartItems) else None
 
 
 def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
-    """The pieces that a node must join for a split; () if it is in one place."""
+    """Return the chunks that a node must concatenate for a split, or () if it is contiguous."""
     if isinstance(split, SplitGroup):
         return tuple(filter(None, map(get_split_block, split.splits)))
     return split.pieces if isinstance(split, PartItems) else ()
 
 
 def name_largest_block(split: Split) -> str:
-    """The name of the largest block that a node needs for a split; "" if it needs none."""
+    """Return the name of the largest block that a split needs, or "" if it needs none."""
     pieces = get_split_block(split), *get_split_pieces(split)
     blocks = [piece for piece in pieces if isinstance(piece, BlockRef)]
     return max(blocks, key=lambda block: block.size_bytes).name if blocks else ""
 
 
 def count_split_records(split: Split) -> int | None:
-    """The number of records in a split; None if unknown, for example for text."""
+    """Return the number of records in a split, or None if it is unknown, as for text."""
     return split.count if isinstance(split, InlineItems | BlockItems | PartItems) else None
 
 
 def is_keyed(split: Split) -> bool:
-    """Whether the split's records have keys of their own, as those of a mapping or a job do."""
+    """Return whether a split's records have their own keys, like a mapping or a job's result."""
     if isinstance(split, SplitGroup):
         return any(map(is_keyed, split.splits))
     if isinstance(split, PartItems):
@@ -361,7 +436,7 @@ def is_keyed(split: Split) -> bool:
 
 
 def get_split_path(split: Split) -> str:
-    """The file that a node must open for the split, or the first of several; "" if none."""
+    """Return the path of the first file that a node must open for a split, or "" if none."""
     if isinstance(split, SplitGroup):
         return next(filter(None, map(get_split_path, split.splits)), "")
     if isinstance(split, FileTexts):
@@ -370,7 +445,7 @@ def get_split_path(split: Split) -> str:
 
 
 def get_split_bytes(split: Split) -> int:
-    """The size of a split's data."""
+    """Return the size of a split's data in bytes."""
     if isinstance(split, SplitGroup):
         return sum(map(get_split_bytes, split.splits))
     if isinstance(split, FileText):
@@ -389,5 +464,5 @@ def get_split_bytes(split: Split) -> int:
 
 
 def is_remote_file(split: Split) -> TypeGuard[FileText]:
-    """Whether a split is one file at an address, or a part of it."""
+    """Return whether a split is all or part of a single file at a URL."""
     return isinstance(split, FileText) and "://" in split.path

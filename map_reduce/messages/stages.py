@@ -1,10 +1,10 @@
-"""Describes the stages of a pipeline, as nodes see them: which data goes where.
+"""Describes a pipeline's stages and the data flow between them, as nodes see it.
 
-A job with a :class:`StagePlan` runs its stages one after another, each with map tasks and perhaps
-reduce tasks of its own. Stages are numbered from 1; the results of the last one are the job's. What
-their tasks compute is in the job's functions, which only workers open.
+A job with a :class:`StagePlan` runs its stages sequentially. Each stage has its own map tasks and,
+optionally, reduce tasks. Stages are numbered from 1, and the last stage's results are the job's
+results. The code that the tasks run is in the job's functions, which only workers unpickle.
 
-The plan is stored in the job's specification, so the order of these fields is a format.
+The plan is stored in the job's specification, so the order of its fields must not change.
 """
 
 from collections.abc import Container, Iterable
@@ -16,16 +16,20 @@ from map_reduce.messages.base import Count
 from map_reduce.messages.calls import CallLimits
 
 STAGES_MAX = 250
-"""Every status of a job, and its line in the history, lists all stages."""
+"""Maximum number of stages per job. Every job status and history entry lists all of them."""
 
 
 class StageInput(msgspec.Struct, frozen=True, array_like=True):
-    """Data that a stage maps: the output of an earlier ``stage`` or, if that is 0, a ``source``.
+    """An input of a stage: the output of an earlier ``stage`` or, if that is 0, a ``source``.
 
-    A join is planned in two ways, and the size of one side decides between them. So the input is
-    only mapped if the outputs of all stages in ``broadcasts`` are small enough to be sent to every
-    worker, and those of the stage ``unless_broadcast``, if there is one, and of the stages in
-    ``too_large`` are not. The output of a skipped stage is small enough.
+    A join is planned both as a broadcast and as a shuffle, and the size of one side decides which
+    plan runs. An input is therefore only mapped if both of these conditions hold:
+
+    - The outputs of all stages in ``broadcasts`` are small enough to be sent to every worker.
+    - The outputs of the stage ``unless_broadcast``, if set, and of all stages in ``too_large`` are
+      not.
+
+    The output of a skipped stage counts as small enough.
     """
 
     stage: Count = 0
@@ -35,7 +39,7 @@ class StageInput(msgspec.Struct, frozen=True, array_like=True):
     too_large: tuple[Count, ...] = ()
 
     def is_needed(self, not_broadcast: Container[int]) -> bool:
-        """Whether the input is mapped, if all stages but these are small enough."""
+        """Return whether this input is mapped, given the stages that are too large to broadcast."""
         large = (*self.too_large, *filter(None, [self.unless_broadcast]))
         are_large = all(number in not_broadcast for number in large)
         return are_large and not any(number in not_broadcast for number in self.broadcasts)
@@ -44,11 +48,12 @@ class StageInput(msgspec.Struct, frozen=True, array_like=True):
 def label_stages(
     inputs: Iterable[Iterable[StageInput]], not_broadcast: Container[int] = ()
 ) -> dict[int, int]:
-    """Return the numbers of the stages that run, each with the number under which people see it.
+    """Return a mapping from the number of each stage that runs to the number that users see.
 
     Args:
-        inputs: those of each stage.
-        not_broadcast: the stages that are known to be too large. All others are expected to fit.
+        inputs: the inputs of each stage.
+        not_broadcast: the stages that are known to be too large to broadcast. All others are
+            assumed to fit.
     """
     labels: dict[int, int] = {}
     for number, reads in enumerate(inputs, 1):
@@ -59,23 +64,25 @@ def label_stages(
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True):
-    """One pass over some inputs, which are mapped in this order.
+    """One pass over a list of inputs, which are mapped in order.
 
     Attributes:
-        name: its steps, for people.
-        is_map_only: whether nothing is shuffled: each map task writes a part of the output.
-        samples: the stages whose samples of keys its tasks need.
-        keeps_origins: whether each item of its output is stored with its file and line.
-        reverses: whether its output is the parts of its reduce tasks, from the last to the first.
-        records_at_a_time: if a task is divided, each part gets a multiple of this many records.
-            0: tasks are never divided.
-        calls: set if its first operation has a concurrency, a rate or retries. It then has one
-            input, the output of an earlier stage, and shuffles nothing.
-        joined_bytes: small parts of an earlier stage are joined into splits of up to this size.
-            With a cache, that holds only if its tasks are never divided.
-        reduces_quickly: whether its reduce calls no function of the user, so that few bytes need
-            only few tasks.
-        has_default: whether its step has ``default=``, so that it allows bad records in any job.
+        name: a description of the stage's steps, for display.
+        is_map_only: whether the stage has no shuffle, so that each map task writes a part of the
+            output.
+        samples: the stages whose key samples this stage's tasks need.
+        keeps_origins: whether each output item is stored with its file and line.
+        reverses: whether the output consists of the reduce tasks' parts in reverse order.
+        records_at_a_time: when a task is divided, each part gets a multiple of this many records.
+            If it is 0, tasks are never divided.
+        calls: set if the first operation has a concurrency, a rate or retries. The stage then has
+            no shuffle, and its only input is the output of an earlier stage.
+        joined_bytes: small parts of an earlier stage are merged into splits of up to this size.
+            With a cache, this only applies if the stage's tasks are never divided.
+        reduces_quickly: whether the reduce calls no user function, so that little data needs only
+            few tasks.
+        has_default: whether the stage's step has ``default=``, which allows bad records regardless
+            of the job's options.
     """
 
     name: str
@@ -96,17 +103,18 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         source_ends: for each source, the index after its last split in the job's splits.
-        slots: the size of the cluster at the submission. The partitions of each stage follow from
-            it, so that all masters choose the same.
-        is_hidden: it is an ordinary job, whose three stages read its input, call map, and reduce.
-        splits_max: if a stage that shuffles has more splits, neighbouring parts of earlier stages
-            are joined. 0: they never are.
-        source_names: those of the first sources, for people.
-        streams: whether a client can read the parts of the last stage while it runs, provided that
-            it shuffles nothing.
-        reserved: never read. It keeps the next field at its position in stored specifications.
-        has_loop: whether it is certain that a client reads these parts.
-        begins_small: whether small work begins with few tasks
+        slots: the cluster's size at submission. Each stage's number of partitions is derived from
+            it, so that all masters choose the same number.
+        is_hidden: whether this is an ordinary job, whose three stages read the input, call map, and
+            reduce.
+        splits_max: if a stage with a shuffle has more splits than this, adjacent parts of earlier
+            stages are merged. If it is 0, they never are.
+        source_names: the display names of the first sources.
+        streams: whether a client can read the last stage's parts while it runs, provided that the
+            stage has no shuffle.
+        reserved: unused. It keeps the next field at its position in stored specifications.
+        has_loop: whether a client is certain to read the streamed parts.
+        begins_small: whether a small job starts with few tasks
             (``client/pipeline/planning/small_start.py``).
         had_gpus: whether an earlier job of the same loop has run on a GPU node.
     """
@@ -131,12 +139,16 @@ class StagePlan(msgspec.Struct, frozen=True, array_like=True):
 class StageProgress(msgspec.Struct, frozen=True, array_like=True):
     """The progress of one stage.
 
-    ``phase`` is that of a job, or "skipped" if none of the stage's inputs was needed. ``fraction``
-    is the share of its work that is done. ``items`` is the size of its output, once it is done, and
-    ``is_broadcast`` says whether that is sent to every worker for a join. ``is_reused``: the stage
-    has not run, because its output was in the cache. ``has_calls``: see ``Stage.calls``.
-    ``is_open``: it is a loop of unknown length, so nobody knows how much of its work is done.
-    ``is_spare``: it waits, and runs only if a side of a join proves too large to be broadcast.
+    Attributes:
+        phase: one of a job's phases, or "skipped" if none of the stage's inputs was needed.
+        fraction: the completed fraction of the stage's work.
+        items: the number of output items, once the stage is done.
+        is_broadcast: whether the output is sent to every worker for a join.
+        is_reused: whether the stage did not run because its output was cached.
+        has_calls: whether the stage has call limits; see ``Stage.calls``.
+        is_open: whether the stage is a loop of unknown length, so that ``fraction`` is unknown.
+        is_spare: whether the stage is a fallback that only runs if a side of a join turns out to be
+            too large to broadcast.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""The tally of an attempt: what it reports about the user's code, such as its counters."""
+"""Defines the tally: an attempt's report on user code, such as counters and skipped records."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -10,44 +10,48 @@ from map_reduce.errors import shortened
 from map_reduce.messages.splits import BlockRef
 
 COUNTERS_MAX = 100
-"""Most counters of a job."""
+"""Maximum number of counters per job."""
 
 COUNT_MAX = 1 << 62
-"""Largest absolute value of a counter; it fits into a message with a margin."""
+"""Maximum absolute value of a counter. It leaves headroom below a message's integer limit."""
 
 STACKS_MAX = 200
-"""Most stacks of a profile: those that took the most time."""
+"""Maximum number of stacks in a profile. The stacks that took the most time are kept."""
 
 STEPS_MAX = 100
-"""Most steps of a pipeline that have metrics of their own: those that took the most time."""
+"""Maximum number of pipeline steps with their own metrics. The slowest steps are kept."""
 
 BAD_RECORDS_KEPT_MAX = 100
-"""Records skipped that an attempt or a job keeps for inspection; all are counted."""
+"""Maximum number of skipped records that are kept for inspection. All of them are counted."""
 
 BAD_NAMED_MAX = 5
-"""How many bad records the message of an error looks at."""
+"""Maximum number of bad records that an error message draws on."""
 
 LINE_CHARACTERS_MAX = 160
-"""Most characters of an error that is shown while its run goes on."""
+"""Maximum length of an error message that is displayed while the run continues."""
 
 ERROR_KINDS_MAX = 10
-"""Most classes of errors that a tally counts."""
+"""Maximum number of exception classes that a tally counts separately."""
 
 DOUBTFUL_MAX = 200_000
-"""Most doubtful records of a task: their identifiers must fit into a message."""
+"""Maximum number of unconfirmed failures per task, so that their ids fit into a message."""
 
 
 EQUAL_ITEM_ERROR = "EqualItemError"
-"""The kind of a record that is skipped because an equal one has failed, with ``dedupe``."""
+"""Error kind of a record that ``dedupe`` skips because an equal record has failed."""
 
 
 class BadRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A record, or a key of a reduce, that was skipped. Long texts are cut.
+    """A skipped input record or reduce key. Long strings are truncated.
 
-    ``where`` names it ("line 17 of /data/a.txt", "key 'x'"), ``record`` is its repr or "" if
-    unknown, and ``error`` is the error. ``call``: the pickled call that failed, or b"" if that is
-    long; only the user's own programs open it. ``kind``: the name of the error's class.
-    ``frames``: as ``UserCodeFailure.frames``; only the first record of an attempt has them.
+    Attributes:
+        where: identifies it, for example "line 17 of /data/a.txt" or "key 'x'".
+        record: its repr, or "" if that is unknown.
+        error: the error message.
+        call: the pickled call that failed, or b"" if it is too large. Only the user's own programs
+            unpickle it.
+        kind: the name of the exception class.
+        frames: as in ``UserCodeFailure.frames``. Only an attempt's first bad record has them.
     """
 
     where: str
@@ -59,14 +63,14 @@ class BadRecord(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def line(self) -> str:
-        """The error and the record, in one short line."""
+        """A short one-line summary of the error and the record."""
         error = shortened(" ".join(self.error.split()), LINE_CHARACTERS_MAX)
         item = f"item: {shortened(self.record)}" if self.record else self.where
         return f"{error} ({item})"
 
 
 def format_bad_records(skipped: Sequence[BadRecord], has_frames: bool = True) -> str:
-    """List the first records for a message: one for each error, and the frames of the first."""
+    """Format the first bad records for a message: one per error, with the first's traceback."""
     lines: dict[str, str] = {}
     for bad in skipped[:BAD_NAMED_MAX]:
         line = ": ".join(filter(None, (bad.where, bad.record, " ".join(bad.error.split()))))
@@ -76,12 +80,12 @@ def format_bad_records(skipped: Sequence[BadRecord], has_frames: bool = True) ->
 
 
 class Failures(msgspec.Struct, frozen=True, array_like=True):
-    """What has failed so far in work that still runs. It is only shown, and never stored.
+    """The failures so far in work that is still running. They are displayed, but never stored.
 
     Attributes:
-        count: the items that have failed for good.
-        first: the error of the first of them, in one line.
-        first_retried: the first error that led to another try.
+        count: the number of items that have failed permanently.
+        first: the one-line error of the first such item.
+        first_retried: the first error that caused a retry.
     """
 
     count: int = 0
@@ -97,11 +101,14 @@ class Failures(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
-    """The record ("map") or key ("reduce") of a task at which an attempt failed.
+    """The record (phase "map") or key (phase "reduce") at which an attempt failed.
 
-    ``position`` is the same in every attempt at the task: the number of the line or item, or the
-    key's hash. ``cause`` is a word for the error; "" if the error can pass, such as a lost
-    connection. ``sure``: a second failure is not needed as proof.
+    Attributes:
+        position: the line or item number, or the key's hash. It is the same in every attempt at the
+            task.
+        cause: a short code for the error, or "" if the error may be transient, such as a lost
+            connection.
+        sure: whether the record counts as bad without a second failure to confirm it.
     """
 
     phase: str
@@ -112,22 +119,28 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
 
 
 def furthest(*suspects: Suspect) -> Suspect:
-    """The latest of the records at which attempts on different nodes have crashed. The earlier ones
-    are not bad, since a node got past them. Keys have no order, so the first one counts."""
+    """Return the furthest of the records at which attempts on different nodes have crashed.
+
+    The earlier records are not bad, since a node got past them. Keys have no order, so if any
+    suspect is a key, the first key is returned.
+    """
     keys = [suspect for suspect in suspects if suspect.phase != "map"]
     return keys[0] if keys else max(suspects, key=lambda suspect: suspect.position)
 
 
 class Skipping(msgspec.Struct, frozen=True, array_like=True):
-    """Which bad records an attempt may skip.
+    """Specifies which bad records an attempt may skip.
 
-    ``left``: how many the attempt can skip; negative: any number. ``known``: those that ended
-    earlier attempts; they are skipped without a try. ``confirmed``: doubtful records that are
-    skipped if they fail again (``scheduling/jobs/bad_record_evidence.py``). ``has_other_nodes``:
-    whether other nodes could run the task. ``lists_positions``: fill ``Tally.left_out``.
-    ``keeps_output``: the attempt can return an output that is ``unconfirmed``. ``probe``: the
-    numbers in the split of the only records to map; the attempt then makes no output
-    (``execution/skipping/probe.py``).
+    Attributes:
+        left: the number of records that the attempt may skip; negative for no limit.
+        known: the records that made earlier attempts fail. They are skipped without being tried.
+        confirmed: records with an unconfirmed failure, which are skipped if they fail again
+            (``scheduling/jobs/bad_record_evidence.py``).
+        has_other_nodes: whether other nodes could run the task.
+        lists_positions: whether to fill in ``Tally.left_out``.
+        keeps_output: whether the attempt may return an output that is ``unconfirmed``.
+        probe: if not empty, the attempt maps only the records with these numbers in the split, and
+            produces no output (``execution/skipping/probe.py``).
     """
 
     left: int = -1
@@ -140,10 +153,12 @@ class Skipping(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The items and the sampled time of a step of a pipeline, or of other work of its tasks.
+    """Item counts and sampled time for a pipeline step, or for other work of its tasks.
 
-    ``kind`` is "read", "step", "write" or "other". ``number`` is that of the step, or of the source
-    that is read. A count is None if these tasks have not seen that end of the step.
+    Attributes:
+        kind: "read", "step", "write" or "other".
+        number: the number of the step, or of the source that is read.
+        items_in, items_out: None if these tasks have not observed that side of the step.
     """
 
     kind: str
@@ -155,40 +170,52 @@ class StepFigures(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 OTHER_STEPS = StepFigures("other", 0, "other steps")
-"""Has the time of the steps for which there is no room."""
+"""Catch-all entry for the time of the steps beyond ``STEPS_MAX``."""
 
 
 class AnswerIds(msgspec.Struct, frozen=True, array_like=True):
-    """Stored answers that items received, and their step
-    (``execution/calls/shared_results.py``)."""
+    """The ids of the cached call results that a step's items received.
+
+    See ``execution/calls/shared_results.py``.
+    """
 
     step: str
     ids: tuple[int, ...]
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):
-    """The user-code results of an attempt, or of all attempts of a job whose outputs count.
+    """The report on user code from one attempt, or from all committed attempts of a job.
 
-    ``counters`` are (name, count), sorted. ``skipped`` are the first records and keys that were
-    skipped. ``stacks``, if the job asks for a profile, are the seconds that workers spent in
-    functions, as "caller (file:line);callee (file:line)". ``uncertain``: how many tasks have
-    skipped something that might not fail another time, such as after a lost connection.
-    ``bad_blocks`` have all that was skipped, in order (``pickling/skipped_records.py``). If a job
-    ends with many of these, ``bad_list`` is a block with their list instead. ``warnings`` are
-    (subject, text), for the script (``util/user_warnings.py``). ``errors`` are the most frequent
-    kinds of :class:`BadRecord`, with their numbers. ``total_loss`` says that in some stage all
-    "records" or all "keys" were skipped, or that some were and no "items" remain. ``steps`` are
-    those of a pipeline. ``answers`` are those of cached calls without ``dedupe``. ``left_out`` has
-    the numbers of all items that an attempt of a loop has skipped. ``items_lost``: how many other
-    items, at least, were discarded with bad records. ``further_items``: how many of the skipped
-    records are bad items after the first one of their record or key, which no limit counts.
-    ``unread_bytes``: the size of the files, or their rests, that an attempt has skipped.
-    ``unread_share``: the largest share of such bytes in the input of a job's stage.
-    ``has_printed``: a node keeps printed lines that nobody sees without asking.
-    ``records_kept``: the sum of the good fractions of batches that have bad items.
-    ``defaults``: how many of the skipped records have kept their places, because of ``default=``.
-    ``extra_failed``: a batch that fails as a whole is one bad record; these are its other items.
-    ``separated``: the bad items that were skipped alone, while others of their record went on.
+    Attributes:
+        counters: sorted (name, count) pairs.
+        skipped: the first records and keys that were skipped.
+        stacks: if the job is profiled, the seconds that workers spent in each call stack, written
+            as "caller (file:line);callee (file:line)".
+        uncertain: the number of tasks that skipped something because of a possibly transient error,
+            such as a lost connection.
+        bad_blocks: the blocks that contain everything that was skipped, in order
+            (``pickling/skipped_records.py``).
+        bad_list: a block that lists the ``bad_blocks`` instead, if a job finishes with many.
+        warnings: (subject, text) pairs for the script (``util/user_warnings.py``).
+        errors: the most frequent kinds of :class:`BadRecord`, with their counts.
+        total_loss: "records" or "keys" if some stage skipped all of them, or "items" if it skipped
+            some and no items remain.
+        steps: the metrics of a pipeline's steps.
+        answers: the results used by cached calls without ``dedupe``.
+        left_out: the numbers of all items that a loop's attempt has skipped.
+        items_lost: a lower bound on the number of other items that were discarded along with bad
+            records.
+        further_items: how many of the skipped records are additional bad items of the same record
+            or key. They do not count against any limit.
+        unread_bytes: the size of the files, or remainders of files, that an attempt has skipped.
+        unread_share: the largest fraction of any stage's input that such bytes make up.
+        has_printed: whether a node has printed lines that the user only sees on request.
+        records_kept: for the batches that have bad items, the sum of their fractions of good items.
+        defaults: how many of the skipped records were replaced by the ``default=`` value.
+        extra_failed: the additional items of batches that failed as a whole. Each such batch counts
+            as only one bad record.
+        separated: the number of bad items that were skipped individually, while the other items of
+            their record continued.
     """
 
     counters: tuple[tuple[str, int], ...] = ()
@@ -216,11 +243,11 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
     separated: int = 0
 
     def without_frames(self) -> "Tally":
-        """Return the tally for the cache, which stores none of the user's code."""
+        """Return a copy without tracebacks, because the cache must not store the user's code."""
         return replace(self, skipped=tuple(replace(bad, frames="") for bad in self.skipped))
 
 
 def rank_errors(counts: Counter[str]) -> tuple[tuple[str, int], ...]:
-    """Return the ``errors`` of a tally."""
+    """Return the most frequent error kinds with their counts, for ``Tally.errors``."""
     ranked = sorted((+counts).items(), key=lambda error: (-error[1], error[0]))
     return tuple(ranked[:ERROR_KINDS_MAX])

@@ -1,4 +1,4 @@
-"""Messages that show people the tasks of a running job. Their size is limited."""
+"""Size-limited messages that describe a running job's tasks for display."""
 
 import msgspec
 
@@ -6,73 +6,82 @@ from map_reduce.messages.base import ClientRequest, Response
 from map_reduce.messages.identifiers import Address
 
 SPANS_MAX = 4_000
-"""Bars of a timeline: more could not be distinguished."""
+"""Maximum number of bars in a timeline. More would be too small to tell apart."""
 
 LANES_MAX = 200
-"""Slots with their own line."""
+"""Maximum number of slots that get their own row in a timeline."""
 
 MARKS_MAX = 200
-"""Points in time at which a job's progress is noted."""
+"""Maximum number of progress samples in a timeline."""
 
 BRIEF_SPANS_MAX, BRIEF_LANES_MAX, BRIEF_MARKS_MAX = 100, 20, 24
-"""The same for an ended job, which every node remembers: about 3 kB."""
+"""Timeline limits for a finished job. Every node stores that timeline, at about 3 kB."""
 
 SLOW_TASKS_MAX = 20
 
 BARS_MAX = 256
-"""Bars for the sizes of partitions; if there are more partitions, neighbours are added up."""
+"""Maximum number of bars in the partition size chart. Beyond it, neighbours are summed."""
 
 
 class GetTasks(ClientRequest, frozen=True):
-    """Ask a job's master for its tasks. -> JobTasks, NoJob"""
+    """Request a job's tasks from its master. Response: JobTasks or NoJob."""
 
     job_id: str
 
 
 class Lane(msgspec.Struct, frozen=True, array_like=True):
-    """A slot of a node."""
+    """A row of a timeline, which represents one slot of a node."""
 
     node: Address
     slot: int
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
-    """Attempts that ran one after another in a lane; only one if it is not short.
+    """A bar in a timeline: one attempt, or several short attempts that ran back to back.
 
-    Times are milliseconds since the job's master began. ``kind``: ``map`` or ``reduce`` if they
-    counted, ``failed``, ``stopped`` if they were no longer needed, or ``running``.
+    Attributes:
+        from_ms, upto_ms: milliseconds since the job's master started.
+        busy_ms: the time during which the attempts were running.
+        kind: "map" or "reduce" if the attempts counted, "failed", "stopped" if they were no longer
+            needed, or "running".
     """
 
     lane: int
     from_ms: int
     upto_ms: int
-    busy_ms: int  # time in which attempts ran
+    busy_ms: int
     attempts: int
     kind: str
 
 
 class SlowTask(msgspec.Struct, frozen=True, array_like=True):
-    """An attempt that runs, or waits at a node, and the reason for its duration."""
+    """An attempt that is running or queued on a node, with the reason why it takes so long.
+
+    Attributes:
+        first: the number of its first record in the split.
+        expected_s: the time that other attempts of this size take.
+        done: its progress from 0 to 1, if known.
+    """
 
     phase: str
     task: int
-    first: int  # first record of its split
+    first: int
     node: Address
     for_s: float
-    expected_s: float | None  # the time for others of its size
-    done: float | None  # 0 … 1, if known
+    expected_s: float | None
+    done: float | None
     why: str
 
 
 class PaceMark(msgspec.Struct, frozen=True, array_like=True):
-    """A job's progress at one time."""
+    """A sample of a job's progress at one point in time."""
 
     at_ms: int
     records: int
     input_bytes: int
-    tasks: int  # done
-    busy: int  # slots
-    memory_bytes: int = 0  # of their processes
+    tasks: int  # number of completed tasks
+    busy: int  # number of busy slots
+    memory_bytes: int = 0  # memory used by the workers of the busy slots
 
 
 class Timeline(msgspec.Struct, frozen=True, array_like=True):
@@ -81,13 +90,19 @@ class Timeline(msgspec.Struct, frozen=True, array_like=True):
     lanes: tuple[Lane, ...] = ()
     spans: tuple[Span, ...] = ()
     marks: tuple[PaceMark, ...] = ()
-    hidden: int = 0  # attempts that ran on slots without a lane
-    stages: tuple[tuple[int, int], ...] = ()  # of a pipeline: (number, when it began in ms)
+    hidden: int = 0  # number of attempts on slots that have no row
+    stages: tuple[tuple[int, int], ...] = ()  # (stage number, start in ms) for a pipeline
 
 
 class JobTasks(Response, frozen=True):
-    """``partitions`` are their sizes, with ``per_bar`` neighbours added up; ``waiting`` tasks have
-    not been given to a node, because of ``waits_for``."""
+    """The state of a job's tasks, for display.
+
+    Attributes:
+        waiting: the number of tasks that have not been assigned to a node.
+        waits_for: the reason why they have not been assigned.
+        partitions: the partition sizes, each summed over ``per_bar`` adjacent partitions.
+        reduced: the fraction of the bytes that has been reduced.
+    """
 
     job_id: str
     epoch: int
@@ -98,4 +113,4 @@ class JobTasks(Response, frozen=True):
     waits_for: str
     partitions: tuple[int, ...]
     per_bar: int
-    reduced: float = 0.0  # 0 … 1, by bytes
+    reduced: float = 0.0

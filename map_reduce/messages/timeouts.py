@@ -1,182 +1,245 @@
-"""All times after which a node, a master or a client counts as dead, with their reasons.
+"""Defines and explains all timeouts after which a node, master or client is considered dead.
 
-A dead process looks like one that is frozen, busy or cut off. So the more a wrong decision costs,
-the longer it waits, and different nodes can decide differently:
+A dead process is indistinguishable from one that is frozen, busy or cut off. So the more a false
+positive costs, the longer the timeout is, and different nodes can reach different conclusions:
 
-    declared dead         by                      after                     if it was alive
-    --------              --                      -----                     ---------------
-    member of the ring    its neighbours          DEAD_AFTER_S (refused)    it has to join again,
-                                                  SILENT_AFTER_S (silent)   and blocks are copied
-    a member, by itself   itself                  ISOLATED_FACTOR           it serves nothing
-    attempts of a node    masters of their jobs   TASKS_SILENT_S            tasks run twice
+    declared dead         by                      after                     cost if it was alive
+    -------------         --                      -----                     --------------------
+    a ring member         its neighbours          DEAD_AFTER_S (refused)    it has to rejoin, and
+                                                  SILENT_AFTER_S (silent)   blocks are copied
+    an isolated member    itself                  ISOLATED_FACTOR           it stops serving
+    a node's attempts     their jobs' masters     TASKS_SILENT_S            tasks run twice
                                                   TASK_UNLISTED_S
-    member of a record    the record's other      RECORD_MOVE_AFTER_S       a needless change of
+    a record's member     the record's other      RECORD_MOVE_AFTER_S       a needless change of
                           members                                           members
-    master of a job       watchers of the job     LEASE_S (silent)          a needless takeover:
-                                                  at once (refused)         only one can write
-    a job, by nodes       nodes with its tasks    JOB_UNKNOWN_S             its tasks run again
-                          whose master is slow    SLOW_S_MAX
-    a job, by its client  the client              JOB_LOST_S                an error; it goes on
-                          that is cut off         CUT_OFF_S_MAX
-    a cluster             a client                CLUSTER_SILENT_S          an error; trying again
-                          whose nodes are slow    SLOW_S_MAX                helps
-    script of a loop      nodes with its tasks    SCRIPT_ABSENT_S (closed)  its running calls are
+    a job's master        the job's watchers      LEASE_S (silent)          a needless takeover;
+                                                  immediately (refused)     only one can write
+    a job                 nodes with its tasks    JOB_UNKNOWN_S             its tasks run again
+                          (its master is slow)    SLOW_S_MAX
+    a job                 its client              JOB_LOST_S                an error, but the job
+                          (client is cut off)     CUT_OFF_S_MAX             keeps running
+    a cluster             a client                CLUSTER_SILENT_S          an error; retrying
+                          (the nodes are slow)    SLOW_S_MAX                helps
+    a loop's script       nodes with its tasks    SCRIPT_ABSENT_S (closed)  its running calls are
                                                   CUT_OFF_S_MAX (silent)    repeated
-    a waiting client      the node it asked       SIGN_OF_LIFE_S            it asks again
+    a waiting client      the node it polls       SIGN_OF_LIFE_S            it polls again
 
-These times hold for nodes that are not overloaded. A wrong decision adds work, which could cause
-the next one, so leases and the patience with silent nodes grow when they have proved too short.
+These timeouts apply to nodes that are not overloaded. A false positive adds work, which could cause
+the next one, so leases and the timeouts for unresponsive nodes grow when they have proved too
+short.
 
-``dht/ring/failure_detector.py`` explains how the times of the ring work together. Four of the times
-are defaults of settings in ``server/configs.py``.
+``dht/ring/failure_detector.py`` explains how the ring's timeouts interact. Four of the timeouts are
+the defaults of settings in ``server/configs.py``.
 """
 
 from __future__ import annotations
 
 DEAD_AFTER_S = 5.0
-"""Seconds of refused connections (``MR_DEAD_AFTER``). No process listens there, so it has ended or
-is restarting; a restart takes less time."""
+"""Seconds of refused connections after which a member is declared dead (``MR_DEAD_AFTER``).
+
+No process is listening, so the node has exited or is restarting, and a restart takes less time than
+this.
+"""
 
 SILENT_AFTER_S = 20.0
-"""Seconds of silence (``MR_SILENT_AFTER``). A process that was stopped or swapped out, or a network
-switch that restarts, is mostly back by then. Meanwhile other nodes serve copies of its blocks."""
+"""Seconds without a response after which a member is declared dead (``MR_SILENT_AFTER``).
+
+A suspended or swapped-out process, or a rebooting network switch, is usually back by then. In the
+meantime, other nodes serve copies of the member's blocks.
+"""
 
 SILENCE_S_PER_LOG10 = 10.0
-"""Times log10 N, if that is longer: a rumour takes this long to reach all members, and in a larger
-ring more members fail at the same time."""
+"""Scales the silence timeout with the ring's size: it is at least this value times log10 N.
+
+Gossip takes that long to reach all members, and in a larger ring more members fail at the same
+time.
+"""
 
 FAILURES_MIN = 3
-"""Consecutive requests that must fail, because one or two can be lost by chance."""
+"""Number of consecutive requests that must fail before a member is declared dead.
+
+One or two requests can be lost by chance.
+"""
 
 CONFIRMATIONS = 2
-"""Number of other members that must also fail to reach a member before it is dead, if the ring has
-that many."""
+"""Number of other members that must confirm a failure before a member is declared dead.
+
+Fewer suffice if the ring does not have that many.
+"""
 
 UNCONFIRMED_FACTOR = 6.0
-"""While no other member can confirm a silence, it must last this many times longer."""
+"""Factor by which the timeout grows while no other member can confirm a failure."""
 
 ISOLATED_FACTOR = 2.0
-"""Times ``DEAD_AFTER_S``: a member that hears from no other member for so long stops serving. The
-others take at least as long to replace it."""
+"""Multiple of ``DEAD_AFTER_S`` after which a member that hears from no peer stops serving.
+
+The other members take at least this long to replace it.
+"""
 
 ILL_HEALTH_MAX = 8
-"""Limit of Lifeguard's local health multiplier: a member that runs late waits up to nine times as
-long."""
+"""Maximum of Lifeguard's local health multiplier.
+
+A member that is lagging waits up to nine times as long before it declares others dead.
+"""
 
 CLEAN_ROUNDS = 3
-"""Rounds without a pause of its own after which a member can declare others dead again."""
+"""Number of rounds without a pause before a paused member may declare others dead again."""
 
 PAUSE_S_MIN = 2.0
 """The lower limit of :func:`pause_s_max`."""
 
 TASKS_SILENT_S = 10.0
-"""Seconds without a sign of life after which a master gives a node's attempts to others. Half of
-``SILENT_AFTER_S``, because running a task twice costs less than removing a member from the ring."""
+"""Seconds without a heartbeat after which a master reassigns a node's attempts.
+
+This is half of ``SILENT_AFTER_S``, because running a task twice costs less than removing a member
+from the ring.
+"""
 
 TASKS_SILENT_TIMES_MAX = 16
-"""If such a node was only slow, the master waits longer from then on, up to this multiple."""
+"""Maximum factor by which a master extends ``TASKS_SILENT_S`` after a node was only slow."""
 
 ALLOWANCE_LEASE_S = TASKS_SILENT_S / 2
-"""An attempt begins no call if its master has not renewed its share of a job's concurrency and rate
-for so long. That is longer than a takeover, and ends before the master gives the attempt up."""
+"""Duration of a call quota's lease. An attempt starts no calls after its lease has expired.
+
+The lease is longer than a takeover, but expires before the master abandons the attempt.
+"""
 
 ALLOWANCE_RENEWAL_S = 1.0
+"""Interval at which a master renews an attempt's call quota."""
 
 ALLOWANCE_TRANSIT_S = 1.0
-"""A master allows this time for an order's way to an attempt, before it reuses its share."""
+"""Time that a master allows for a quota change to reach an attempt, before reusing the quota."""
 
 TASK_UNLISTED_S = 600.0
-"""How long a live node can leave an attempt that it was given out of its reports: it has other
-work, and begins the attempt later."""
+"""Time for which a live node may omit an assigned attempt from its heartbeats.
+
+This happens if the node has other work, and starts the attempt later.
+"""
 
 ITSELF_S_MAX = 4.0
-"""Limit for a node's answer to itself: a busy node answers late, a frozen one not at all."""
+"""Timeout for a node's request to itself. A busy node responds late, a frozen one never."""
 
 NO_NODE_S_MAX = 30.0
-"""A job fails after this time in which no node accepted its tasks, or none could read its input."""
+"""Time after which a job fails if no node accepts its tasks or can read its input."""
 
 RECORD_MOVE_AFTER_S = 30.0
-"""Seconds (``MR_RECORD_MOVE_AFTER``). The ring has declared the member dead by then, and a node
-that restarts is back, with its records."""
+"""Seconds after which a record replaces an unreachable member (``MR_RECORD_MOVE_AFTER``).
+
+By then the ring has declared the member dead, and a node that was only restarting is back with its
+records.
+"""
 
 RECORD_PAUSE_S_MAX = 10.0
-"""A node that reached no other node for longer was stopped itself, so it starts to count the
-others' silence again."""
+"""Time without reaching any peer after which a node assumes that it was suspended itself.
+
+It then restarts the timers that measure how long other nodes have been unreachable.
+"""
 
 LEASE_S = 1.5
-"""Seconds of silence after which a watcher takes over (``MR_LEASE``). This is short because the job
-stands still meanwhile. A mistake is harmless, because the record lets only one master write."""
+"""Seconds without a response from a master after which a watcher takes over (``MR_LEASE``).
+
+This is short because the job is stalled in the meantime. A false positive is harmless, because the
+record lets only one master write.
+"""
 
 LEASE_TIMES_MAX = 20
-"""Longest lease of a node that has many masters or runs late, as a multiple of ``LEASE_S``."""
+"""Maximum lease of a node that has many masters or is lagging, as a multiple of ``LEASE_S``."""
 
 STRETCHED_LEASE_TIMES_MAX = 200
-"""The same for a job whose masters have shown that they need longer
-(``scheduling/master/leases.py``). With the defaults that is half of ``SLOW_S_MAX``, so its client
-outwaits a frozen master."""
+"""Maximum stretched lease of a single job, as a multiple of ``LEASE_S``.
+
+See ``scheduling/master/leases.py``. With the defaults this is half of ``SLOW_S_MAX``, so a client
+waits long enough for a frozen master to be replaced.
+"""
 
 RENEWALS_PER_LEASE = 3
-"""Two of them can be late or lost."""
+"""Number of renewals per lease period, so that two of them can be late or lost."""
 
 RENEWALS_PER_S_MAX = 20.0
-"""Limit for all masters of a node together; with more masters, leases are longer
-(``scheduling/effects.py``)."""
+"""Maximum number of lease renewals per second for all masters of a node together.
+
+With more masters, leases get longer (``scheduling/master/leases.py``).
+"""
 
 TAKEOVER_STAGGER_S = 0.3
-"""Pause between the attempts of two watchers to take over: longer than a takeover's first write
-usually takes."""
+"""Delay between two watchers' tries to take over a job.
+
+It is longer than the first write of a takeover usually takes.
+"""
 
 INQUIRE_S = 2.0
-"""After this silence of a master, and then at this interval, nodes with its tasks ask other nodes
-for the present master: a takeover is finished by then."""
+"""Interval at which a node asks for a job's current master while the known one is unresponsive.
+
+A takeover is complete within this time.
+"""
 
 JOB_UNKNOWN_S = 30.0
-"""If no node has known a job for this long, nodes delete its tasks and outputs. A majority of its
-record's members can restart in that time."""
+"""Time after which nodes delete the tasks and outputs of a job that no node knows.
+
+It is long enough for a majority of the members of the job's record to restart.
+"""
 
 JOB_LOST_S = 15.0
-"""A client gives up a job after this time in which all nodes refused connections, or none knew the
-job. If a job's master dies, other nodes still know the job."""
+"""Time after which a client abandons a job if all nodes refuse connections or none knows it.
+
+A dead master alone does not trigger this, because other nodes still know the job.
+"""
 
 CLUSTER_SILENT_S = 30.0
-"""A client waits so long for its first answer, and later for nodes that neither accept nor refuse
-connections."""
+"""Time that a client waits for its first response from a cluster.
+
+Later, the same timeout applies to nodes that neither accept nor refuse connections.
+"""
 
 SLOW_S_MAX = 600.0
-"""A client that has reached its cluster waits so long for nodes that accept connections, but do not
-answer in time. They still have their jobs, and an overload can last for minutes."""
+"""Time that a connected client waits for nodes that accept connections but respond too slowly.
+
+Such nodes still have their jobs, and an overload can last for minutes.
+"""
 
 GREETING_S_MAX = 10.0
-"""How long the two ends of a new connection can take to greet. On an overloaded machine this takes
-seconds, and a greeting that is given up has to be paid for again."""
+"""Timeout for the handshake of a new connection.
+
+On an overloaded machine a handshake takes seconds, and an aborted one has to be repeated from the
+start.
+"""
 
 CUT_OFF_S_MAX = 1800.0
-"""A client with a running job waits so long for its own network. The time in which its machine
-sleeps does not count. A node waits as long for a silent script whose connection is open, and a run
-for its last GPU node, whose machine may be rebooting."""
+"""Time that a client with a running job waits for its own network to come back.
+
+Time during which its machine is asleep does not count. A node waits equally long for an
+unresponsive script whose connection is still open, and a run waits equally long for its last GPU
+node, which may be rebooting.
+"""
 
 SCRIPT_ABSENT_S = 15.0
-"""A node frees what a loop has there if its script has had no connection to it for this long. That
-is longer than a request for news is held, and than the lease of an allowance."""
+"""Time after which a node frees a loop's resources if the script has no connection to it.
+
+It is longer than both the hold time of a long poll and the lease of a call quota.
+"""
 
 SIGN_OF_LIFE_S = 1.0
-"""While a node holds a client's request, it checks at this interval whether the client is still
-there, and sends it a sign of life. The node may be silent for this time plus the client's timeout:
-with the defaults, as long as a master."""
+"""Interval at which a node sends heartbeats to a client whose request it is holding.
+
+The node also checks each time whether the client is still connected. The client tolerates silence
+for this interval plus its own timeout, which by default equals a master's lease.
+"""
 
 ACCEPT_S_MAX = 60.0
-"""How long a client waits for a new job's master while a majority of the record's members is
-there."""
+"""Time that a client waits for a new job's master while the job's record has a majority."""
 
 SHOWN_S_MAX = 10.0
-"""A script describes its jobs each second while a page about them is open. If the description is
-older, the script has died or is frozen."""
+"""Age at which a script's published job status is considered stale.
+
+A script publishes its status every second while a page that shows it is open. An older status means
+that the script has died or is frozen.
+"""
 
 
 def pause_s_max(interval_s: float, timeout_s: float) -> float:
-    """Return the longest normal pause. After a longer one a member was stopped itself, so it does
-    not count that time as the others' silence.
+    """Return the longest pause between a member's maintenance rounds that counts as normal.
 
-    Normally a member pauses for at most one maintenance interval and one timeout.
+    A member normally pauses for at most one maintenance interval plus one timeout. After a longer
+    pause it must have been suspended itself, so it does not count that time against other members.
     """
     return max(PAUSE_S_MIN, 2 * (interval_s + timeout_s))

@@ -1,4 +1,4 @@
-"""The attempts that worker processes receive, and the outcomes that they return."""
+"""Defines the attempts that workers receive, and the outcomes that they return."""
 
 from collections.abc import Iterable
 from typing import Annotated, Literal, TypeVar
@@ -13,51 +13,65 @@ from map_reduce.messages.splits import BlockRef, FileText, LineCount, PartItems,
 from map_reduce.messages.tally import Failures, Skipping, Suspect, Tally
 
 HEAVY_S = 0.001
-"""A record that takes less than this on average is not heavy."""
+"""Average processing time from which a record counts as heavy."""
 
 SHARED_S_MIN = 0.5
-"""If slots are idle, an attempt shares its records with them if this much work is left."""
+"""Minimum remaining work for which an attempt returns some of its records to idle slots."""
 
 SAMPLE_SPLITS_MAX = 64
+"""Maximum number of splits in a sample, which a node reads and maps for a client."""
 
 SAMPLE_RANGES_MAX = 4096
-"""Limits of a sample, which a node reads and maps for a client."""
+"""Maximum number of key ranges that a client can request from a sample."""
 
 COUNTED_PARTS_MAX = 16
-"""How many parts of files a node counts at a time for a client."""
+"""Maximum number of file parts whose lines a node counts in one request."""
 
 BOUNDS_BYTES_MAX = 32 << 10
-"""Limit for the pickled keys that cut ranges. Every map task's order contains them, so there are
-fewer if keys are large."""
+"""Maximum size of the pickled keys that separate the ranges of a sort.
+
+Every map task's order contains these keys, so fewer are used if they are large.
+"""
 
 JOINED_BYTES_MAX = 64 << 10
-"""Largest size of small parts that are joined to one split."""
+"""Maximum size of a split that is formed by merging small parts."""
 
 
 class Functions(msgspec.Struct, frozen=True, array_like=True):
-    """The pickled ``JobFunctions``: inline if small, else a block."""
+    """A job's pickled ``JobFunctions``: inline if they are small, and otherwise in a block."""
 
     inline: bytes
     ref: BlockRef | None
-    digest: bytes  # of the pickle: the key under which a worker caches the loaded functions
+    digest: bytes
+    """The digest of the pickle, under which a worker caches the loaded functions."""
     imports: bytes = b""
-    """A digest of the installed packages that the script has imported, and of what their import
-    depends on. A node imports them only once for jobs with the same digest. For a node in the
-    script's process, the names of the preloadable packages that the job needs."""
+    """A digest of the installed packages that the script has imported, and of the settings that
+    affect their import.
+
+    A node imports them only once for all jobs with the same digest. For an embedded node, this
+    field instead has the names of the preloadable packages that the job needs.
+    """
     secrets: tuple[tuple[str, bytes], ...] = ()
-    """The script's secret variables whose values are in the pickle. Nodes and workers need them to
-    keep them out of the cache and the history."""
+    """The script's secret variables whose values occur in the pickle.
+
+    Nodes and workers need them to keep these values out of the cache and the history.
+    """
     modules: bytes = b""
-    """The compressed names of the installed modules that each worker imports before its first
-    call (``execution/script_imports.py``). Only for a node in the script's process."""
+    """The compressed names of the installed modules that a worker imports before its first call.
+
+    This is only set for an embedded node (``execution/script_imports.py``).
+    """
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True):
-    """Why a task or a job failed, as data.
+    """A serializable description of why a task or a job failed.
 
-    ``kind`` is the name of a class of ``map_reduce.errors``; ``message`` is a complete text for
-    people. ``exception`` is the user's pickled exception or empty; only a client opens it.
-    ``output``: the last output of the attempt. ``call``: the pickled call that failed, or b"".
+    Attributes:
+        kind: the name of a class in ``map_reduce.errors``.
+        message: the complete, human-readable error message.
+        exception: the user's pickled exception, or b"". Only a client unpickles it.
+        output: the last lines that the attempt printed.
+        call: the pickled call that failed, or b"".
     """
 
     kind: str
@@ -68,8 +82,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PartSpan(msgspec.Struct, frozen=True, array_like=True):
-    """The input of a part: the records first … end - 1 of a split, or all from the first on if
-    ``end`` is 0."""
+    """The input range of an output part: the records first … end - 1 of a split.
+
+    If ``end`` is 0, the range extends to the end of the split.
+    """
 
     split: int
     first: int
@@ -81,25 +97,37 @@ class PartSpan(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def next_place(self) -> tuple[int, int]:
-        """The place of the part that follows it in the result."""
+        """The position (split, first record) of the next part in the result."""
         return (self.split, self.end) if self.end else (self.split + 1, 0)
 
 
 class OutputPart(msgspec.Struct, frozen=True, array_like=True):
-    """A piece of the result, in order, inline or a block: a pickled ([keys], [values]) or, if a
-    ``form`` is named, the text of a file."""
+    """One part of an ordered result, stored either inline or in a block.
+
+    Its data is a pickled ([keys], [values]) or, if ``form`` is set, file content in that format.
+
+    Attributes:
+        packing: the compression of the file content.
+        columns: see ``writers/columns.py``.
+        ends_with_columns: whether the last line of a job's CSV is a ``FileColumns`` rather than a
+            row.
+        is_as_job: whether a pipeline wrote this file in the way that a job would.
+        is_staged: whether the part only lists files (``execution/pipeline/staging.py``).
+        span: only set if the stage streams, or if it writes files and its tasks are divided.
+        batched_items: the number of items in the part's records, if those are batches for calls.
+    """
 
     records: int
     inline: bytes
     ref: BlockRef | None
     form: Literal["", "jsonl", "text", "csv", "lines", "csv-raw", "parquet"] = ""
-    packing: Literal["", "gz", "zst"] = ""  # compression of that text
-    columns: tuple[tuple[str, str], ...] = ()  # see ``writers/columns.py``
-    ends_with_columns: bool = False  # the last line of a job's CSV is no row, but ``FileColumns``
-    is_as_job: bool = False  # a pipeline has written this file as a job would
-    is_staged: bool = False  # it only lists files: see ``execution/pipeline/staging.py``
-    span: PartSpan | None = None  # only if its stage streams, or writes files and is divided
-    batched_items: Count = 0  # the items in its records, if these are batches for calls
+    packing: Literal["", "gz", "zst"] = ""
+    columns: tuple[tuple[str, str], ...] = ()
+    ends_with_columns: bool = False
+    is_as_job: bool = False
+    is_staged: bool = False
+    span: PartSpan | None = None
+    batched_items: Count = 0
 
     @property
     def size_bytes(self) -> int:
@@ -113,9 +141,11 @@ def parts_to_splits(
     has_origins: bool = False,
     index: int = 0,
 ) -> tuple[PartItems, ...]:
-    """Return the parts as the input of another job or stage, in order: a split for each block, and
-    one for neighbours that are small enough to be sent with an order. ``index`` is that of the
-    first item. See :class:`PartItems`."""
+    """Convert result parts into the input splits of another job or stage, in order.
+
+    Each block becomes one split. Adjacent inline parts are merged as long as they stay small enough
+    to be sent with an order. ``index`` is the number of the first item. See :class:`PartItems`.
+    """
     splits: list[PartItems] = []
     for part in parts:
         last = splits[-1] if splits else None
@@ -132,17 +162,22 @@ def parts_to_splits(
 
 
 class KeptOutput(msgspec.Struct, frozen=True, array_like=True):
-    """The output of a map task in a stage without a shuffle: a part of the stage's output, and a
-    sample of its keys if a later stage needs one."""
+    """The output of a map task in a stage without a shuffle.
+
+    It consists of a part of the stage's output and, if a later stage needs one, a sample of its
+    keys.
+    """
 
     part: OutputPart
     sample: OutputPart | None = None
 
 
 class SideInput(msgspec.Struct, frozen=True, array_like=True):
-    """Data that every task of a stage needs: all output of an earlier stage, or its samples. The
-    block ``end`` lists them (``StageEnd``). In a loop, the stage is 0 and ``end`` names the data
-    itself."""
+    """Data that every task of a stage needs: an earlier stage's whole output, or its samples.
+
+    The block ``end`` holds the ``StageEnd`` that lists this data. In a loop, ``stage`` is 0 and
+    ``end`` refers to the data itself.
+    """
 
     stage: Count
     end: BlockRef
@@ -150,19 +185,28 @@ class SideInput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CarriedRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A log record for the handlers of the script (``pickling/log_records.py``)."""
+    """A log record that is forwarded to the script's handlers (``pickling/log_records.py``)."""
 
     data: bytes
-    run: int  # differs between attempts, and whenever an attempt starts over
+    run: int
+    """An id that differs between attempts, and changes whenever an attempt starts over."""
     is_from_lane: bool
 
 
 class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
-    """A line that user code has written.
+    """A line of output that user code has written.
 
-    ``phase`` is that of the attempt: "whole" if it maps and reduces, "load" while the functions are
-    loaded. ``place``: how many lines the attempt had written since it last began. With it, lines
-    that an earlier attempt has already written can be left out.
+    Attributes:
+        phase: the attempt's phase. It is "whole" if the attempt both maps and reduces, and "load"
+            while the functions are being loaded.
+        place: the number of lines that the attempt had written since it last started. It is used to
+            omit lines that an earlier attempt has already written.
+        at_s: the Unix time at which the node read the line.
+        is_output: whether the line was written to standard output.
+        raw: the exact bytes, if they differ from ``text`` plus a newline. Logs do not store them.
+        stage_label: as in ``StartAttempt``.
+        record: set if this is a log record. ``text`` is then "", unless the record counts as
+            printed.
     """
 
     phase: str
@@ -170,22 +214,22 @@ class WrittenLine(msgspec.Struct, frozen=True, array_like=True):
     first: int
     number: int
     place: int
-    at_s: float  # since 1970, when the node read it
+    at_s: float
     text: str
-    is_output: bool  # on standard output
-    raw: bytes = b""  # the exact bytes, if they are not ``text`` and a line feed; not in logs
+    is_output: bool
+    raw: bytes = b""
     stage: int = 0
-    stage_label: Count = 0  # as in ``StartAttempt``
-    record: CarriedRecord | None = None  # then ``text`` is "" unless it counts as printed
+    stage_label: Count = 0
+    record: CarriedRecord | None = None
 
     @property
     def is_printed(self) -> bool:
-        """Whether it belongs to the printed output of its job."""
+        """Whether this line is part of the job's printed output."""
         return self.record is None or bool(self.text)
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
-    """The place of one map task's output for a reduce task's partitions."""
+    """The location of the part of one map output that a reduce task reads."""
 
     node: Address
     name: str
@@ -194,38 +238,48 @@ class Source(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CheckWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Unpickle the functions and nothing more."""
+    """Work that only unpickles the job's functions, to check that they can be loaded."""
 
 
 class SampleWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Map records of some splits, and return keys that cut their pairs into at most ``ranges``
-    ranges of about equal size. The job's result does not depend on them."""
+    """Work that maps a sample of the input to choose the key ranges for a sort.
+
+    It returns keys that divide the pairs into at most ``ranges`` ranges of about equal size. The
+    job's result does not depend on these keys.
+    """
 
     splits: Annotated[tuple[Split, ...], msgspec.Meta(max_length=SAMPLE_SPLITS_MAX)]
     ranges: Annotated[int, msgspec.Meta(ge=1, le=SAMPLE_RANGES_MAX)]
 
 
 class CountWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Count the lines in parts of files, so that a client can cut them into splits."""
+    """Work that counts the lines in parts of files, so that a client can split the files."""
 
     parts: Annotated[tuple[FileText, ...], msgspec.Meta(max_length=COUNTED_PARTS_MAX)]
 
 
 class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Map a split into ``partitions`` partitions.
+    """Work that maps a split into ``partitions`` partitions.
 
-    They are cut by the keys' hashes or, in a job that sorts, by ``bounds`` (only workers read it).
+    Keys are partitioned by their hashes or, in a job that sorts, by ``bounds``, which only workers
+    unpickle.
 
-    Only the records ``first`` … ``last`` - 1 of the split are mapped, counted from 0; without
-    ``last``, all that follow. ``patience_s``: see WholeWork. ``again``: they were mapped before,
-    and that output was lost or of no use. ``input``: the split's input among those of its stage,
-    or of its job if that has a seed.
-    ``cache``: set if its output is taken from the cache, or stored there. ``calls``: set if its
-    function has a concurrency, a rate or retries. ``stores_soon``: its records are slow, and a loop
-    that can end at any time takes their results, so the cache gets each one without delay.
-    ``sends_early_results``: the records are an executor's calls, and the script accepts
-    ``BatchProgressed``. ``has_fallback_node``: if the attempt fails because of its node, the loop
-    has another node to try.
+    Attributes:
+        first, last: only the records first … last - 1 of the split are mapped, counting from 0. If
+            ``last`` is None, the range extends to the end of the split.
+        patience_s: as in :class:`WholeWork`.
+        again: whether these records were mapped before, and that output was lost or unusable.
+        input: the index of the split's input among the stage's inputs, or among the job's inputs if
+            the job has a seed.
+        cache: set if the output is read from the cache or stored in it.
+        calls: set if the function has a concurrency, a rate or retries.
+        stores_soon: whether each result is cached without delay. This is set if the records are
+            slow and their results go to a loop, which can stop at any time.
+        has_idle_slots, checks_files: as in :class:`WholeWork`.
+        sends_early_results: whether the records are an executor's calls, and the script accepts
+            ``BatchProgressed``.
+        has_fallback_node: whether the loop has another node to try if this node makes the attempt
+            fail.
     """
 
     split: Split
@@ -239,17 +293,19 @@ class MapWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     cache: CacheWork | None = None
     calls: CallWork | None = None
     stores_soon: bool = False
-    has_idle_slots: bool = False  # as in WholeWork
-    checks_files: bool = False  # as in WholeWork
+    has_idle_slots: bool = False
+    checks_files: bool = False
     sends_early_results: bool = False
     has_fallback_node: bool = False
 
 
 class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Make the calls for the items that a loop sends while this runs (``call_streams.py``).
+    """The work of a call stream: make the calls for the items that a loop sends while it runs.
+
+    See ``call_streams.py``.
 
     Attributes:
-        has_answers: whether the cache had answers of its function when the loop began.
+        has_answers: whether the cache had results of the function when the loop started.
     """
 
     calls: CallWork
@@ -257,13 +313,15 @@ class LaneWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Reduce partitions first … last - 1 of all map outputs, given in the order of splits.
+    """Work that reduces the partitions first … last - 1 of all map outputs, in split order.
 
-    There can be as many sources as map tasks, so their common parts are stored once. For each
-    source, ``rows`` has the index of its node in ``nodes``, its name without the ``prefix``, its
-    offset and its length. This takes about 20 bytes; a Source takes 100.
+    There can be one source per map task, so the sources are stored compactly, at about 20 bytes
+    each instead of 100 for a :class:`Source`.
 
-    If it ``is_divisible``, a long attempt gives back the partitions that it has not begun.
+    Attributes:
+        rows: for each source, the index of its node in ``nodes``, its name without ``prefix``, its
+            offset and its length.
+        is_divisible: whether a long-running attempt returns the partitions that it has not started.
     """
 
     first_partition: int
@@ -280,9 +338,10 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     @classmethod
     def of(cls, first: int, last: int, partitions: int, sources: Iterable[Source]) -> "ReduceWork":
-        """The work for partitions first … last - 1, read from these sources."""
+        """Create the work that reduces the partitions first … last - 1 from these sources."""
         places: dict[Address, int] = {}
-        known: dict[int, tuple[Address, int]] = {}  # by identity: hashing an address is slower
+        # Look nodes up by id(), which is faster than hashing their addresses.
+        known: dict[int, tuple[Address, int]] = {}
         rows = []
         for source in sources:
             node = source.node
@@ -298,7 +357,7 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     @property
     def sources(self) -> tuple[Source, ...]:
-        """In the order of splits; created again for each call."""
+        """The sources in split order. The tuple is rebuilt on every access."""
         return tuple(
             Source(self.nodes[place], self.prefix + name, offset, length)
             for place, name, offset, length in self.rows
@@ -306,37 +365,47 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class WholeWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Map a split and reduce it at once: the only task of a small job.
+    """Work that maps and reduces a split in a single attempt, as the only task of a small job.
 
-    If records take longer than ``patience_s`` on average, the attempt gives back those that it has
-    not begun (``scheduling/jobs/scheduler.py``). It then makes a map output with the given number
-    of ``partitions``.
+    Attributes:
+        patience_s: if records take longer than this on average, the attempt returns those that it
+            has not started (``scheduling/jobs/scheduler.py``). It then produces a map output with
+            ``partitions`` partitions.
+        input: as in :class:`MapWork`.
+        has_idle_slots: whether slots are idle. If so, the attempt also returns fast records that
+            take long in total.
+        checks_files: whether the node must first check that it has the split's files, because the
+            client does not know.
     """
 
     split: Split
     patience_s: float = HEAVY_S
     partitions: int = 1
-    input: Count = 0  # as in MapWork
-    has_idle_slots: bool = False  # if so, it also gives back quick records that take long together
-    checks_files: bool = False  # the client does not know whether this node has the split's files
+    input: Count = 0
+    has_idle_slots: bool = False
+    checks_files: bool = False
 
 
 Work = CheckWork | SampleWork | CountWork | MapWork | LaneWork | ReduceWork | WholeWork
 
 
 class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_hash=True):
-    """One try at one task of a job. ``phase`` is "check", "map", "reduce" or "whole".
+    """Identifies one attempt at a task of a job.
 
-    ``epoch`` is that of the master that started it: a later master counts from 0 again, and need
-    not know all earlier attempts. A map task is identified by its split, ``task``, and by the
-    ``first`` record of the split that it maps. The tasks of a pipeline are numbered within their
-    ``stage``, which is 0 in other jobs.
+    Attributes:
+        phase: "check", "map", "reduce" or "whole".
+        task, first: a map task is identified by the number of its split and by the first record of
+            that split that it maps.
+        number: the 0-based number of the attempt.
+        epoch: the epoch of the master that started the attempt. A later master numbers attempts
+            from 0 again, so it need not know all earlier ones.
+        stage: the pipeline stage within which the task is numbered, or 0 in other jobs.
     """
 
     job_id: str
     phase: str
     task: int
-    number: int  # from 0
+    number: int
     epoch: int = 1
     first: int = 0
     stage: int = 0
@@ -348,15 +417,23 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True, order=True, cache_
 
 
 class TaskRules(msgspec.Struct, frozen=True, array_like=True):
-    """A job's settings for its tasks (``map_reduce.Options``, as data).
+    """A job's settings for its tasks: the serializable form of ``map_reduce.Options``.
 
-    If ``skips`` is true, bad records can be skipped: up to ``skips_max`` records and keys together
-    or, if that is negative, up to ``skips_share_max`` of the records and of the keys. ``timeout_s``
-    0.0, ``result_ttl_s`` 0.0 and ``backups`` None: the cluster's settings. ``memory_mb_max`` 0:
-    only the node's limit. ``priority``: the job's share of a node's slots, relative to other jobs.
-    ``profile``: measure which of the user's functions take the time.
+    They are stored in the job's specification, so the order of the fields must not change.
 
-    They are stored in the job's specification, so the order of these fields is a format.
+    Attributes:
+        skips: whether bad records can be skipped.
+        skips_max: the maximum number of skipped records and keys together. If it is negative,
+            ``skips_share_max`` applies instead.
+        skips_share_max: the maximum fraction of the records, and of the keys, that can be skipped.
+        timeout_s, result_ttl_s: 0.0 selects the cluster's setting.
+        memory_mb_max: 0 means that only the node's limit applies.
+        backups: None selects the cluster's setting.
+        priority: the job's share of a node's slots, relative to other jobs.
+        profile: whether to measure where the user's functions spend their time.
+        workers_per_node: 0 means no limit.
+        avoided_nodes: the nodes that get no tasks because their packages do not match.
+        sends_lines: whether printed lines are sent to the loop's script instead of being stored.
     """
 
     skips: bool = False
@@ -368,24 +445,29 @@ class TaskRules(msgspec.Struct, frozen=True, array_like=True):
     priority: Priority = 1.0
     result_ttl_s: Seconds = 0.0
     profile: bool = False
-    workers_per_node: Count = 0  # 0: no limit
+    workers_per_node: Count = 0
     gpus_per_worker: Count = 0
-    avoided_nodes: tuple[Member, ...] = ()  # they get no tasks, because of their packages
+    avoided_nodes: tuple[Member, ...] = ()
     divide_by_time: bool = False
-    sends_lines: bool = False  # printed lines go to the script of the loop, and are not kept
+    sends_lines: bool = False
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):
-    """The records of the split from ``first`` on, which a map attempt gives back for other workers.
+    """The remaining records of a split, which a map attempt returns for other workers to map.
 
-    Records before ``known`` are known to exist, and more can follow. ``kept_bytes`` is the part of
-    the input that the attempt keeps. So far, a record took ``record_s`` on average; reading the
-    split up to ``first`` took ``read_s``, and will take it again. The attempt's records are
-    ``expected`` to end before that number. ``is_for_idle_slots``: they are given back only because
-    slots are idle.
+    A reduce attempt uses this type too, and counts in partitions. If ``first`` is 0, the attempt is
+    reducing and keeps all its keys, but they are so slow that starting over with several tasks
+    would pay off.
 
-    If ``first`` is 0, the attempt reduces, and keeps all its keys: they are slow, so it would be
-    worthwhile to start over with several tasks. Otherwise, a reduce attempt counts in partitions.
+    Attributes:
+        first: the first returned record.
+        known: the records before this number are known to exist. More may follow.
+        kept_bytes: the size of the input that the attempt keeps.
+        record_s: the average time per record so far.
+        read_s: the time that it took to read the split up to ``first``, which the next attempt has
+            to spend again.
+        expected: the estimated exclusive end of the attempt's records.
+        is_for_idle_slots: whether the records are returned only because slots are idle.
     """
 
     first: Count
@@ -398,8 +480,11 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """A loop's results before a slow item, starting at position ``first`` of the batch.
-    The attempt's outcome repeats them. If they are not inline, their block names data."""
+    """Event: the early results of a loop's batch that precede a slow item.
+
+    They start at position ``first`` of the batch, and the attempt's outcome repeats them. Results
+    that are not inline are stored as loop data.
+    """
 
     attempt: AttemptId
     first: Count
@@ -407,10 +492,10 @@ class BatchProgressed(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
-    """Tells an attempt that a batch has ended its previous process (``workers/crashes.py``).
+    """Tells an attempt to find the record in a batch that crashed its previous worker.
 
-    The records of the split from ``first`` on are mapped one at a time. ``rest``: those that the
-    previous process has given back.
+    The split's records from ``first`` on are mapped one at a time (``workers/crashes.py``).
+    ``rest`` has the records that the previous worker had already returned.
     """
 
     first: Count
@@ -418,14 +503,19 @@ class BatchSearch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Run this attempt. -> Done (accepted now or earlier), Queued, Busy (no room), No
+    """Order: run an attempt.
 
-    ``careful``: note each record before it is mapped, so that a record that kills the process can
-    be named. ``epoch`` is the master's; a node refuses lower ones than it has seen. ``skipping``:
-    set if bad records can be skipped. ``rules``: the job's, always with a ``timeout_s``.
-    ``stage_label``: the number under which people see the attempt's stage; 0 if there is none.
-    ``is_intermediate``: only later stages read the output of its stage. ``search``: set by the node
-    that runs the attempt, never by a master.
+    Response: Done (accepted now or earlier), Queued, Busy (no capacity) or No.
+
+    Attributes:
+        epoch: the master's epoch. A node rejects epochs below the highest that it has seen.
+        rules: the job's rules, with ``timeout_s`` always set.
+        careful: whether to log each record before mapping it, so that a record that kills the
+            worker can be identified.
+        skipping: set if bad records can be skipped.
+        stage_label: the stage number that users see, or 0 if there is none.
+        is_intermediate: whether only later stages read the output of this stage.
+        search: set by the node that runs the attempt, never by a master.
     """
 
     attempt: AttemptId
@@ -443,43 +533,67 @@ class StartAttempt(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
     @property
     def shown_attempt(self) -> AttemptId:
-        """The attempt as messages name it."""
+        """The attempt's id with the stage number that users see, for use in error messages."""
         return msgspec.structs.replace(self.attempt, stage=self.stage_label)
 
 
 class Counts(msgspec.Struct, frozen=True, array_like=True):
-    """The work that an attempt did."""
+    """Statistics about the work that an attempt has done.
+
+    Attributes:
+        user_s: the total CPU time of the worker process.
+        watched_s: the time for which the worker was sampled.
+        in_user_code_s: the part of ``watched_s`` spent in the user's functions.
+        memory_bytes_max: the memory that the worker could have used before it had to spill.
+        reading_s: the part of ``watched_s`` spent reading the input.
+        grouping_s: the part of ``watched_s`` spent in all other library code.
+        records_reused: how many of ``records_in`` had their output taken from the cache.
+        entries_unusable: the number of cache entries that could not be used, so that their records
+            were mapped.
+        calls_started: the number of calls of a function with a concurrency, a rate or retries.
+        writing_s: the part of ``grouping_s`` spent encoding and writing results.
+        extra_items: if each record is a batch for a call, the number of items minus ``records_in``.
+        items_reused: the number of items whose call results came from the cache.
+        seek_s: the part of ``wall_s`` spent reading the split up to the attempt's first record.
+    """
 
     records_in: Count = 0
     bytes_in: Count = 0
     records_out: Count = 0
     bytes_out: Count = 0
-    user_s: float = 0.0  # processor time of the worker process, all of it
+    user_s: float = 0.0
     wall_s: float = 0.0
-    watched_s: float = 0.0  # how long the process was sampled for what it does,
-    in_user_code_s: float = 0.0  # and how much of that was in the user's functions
+    watched_s: float = 0.0
+    in_user_code_s: float = 0.0
     spilled_bytes: Count = 0
-    memory_bytes_max: Count = 0  # what its process could have used before it had to spill
-    reading_s: float = 0.0  # of watched_s, in reading the input
-    grouping_s: float = 0.0  # of watched_s, in all other work of the library
-    records_reused: Count = 0  # of records_in, those whose output came from the cache
-    entries_unusable: Count = 0  # of the cache, so that their records were mapped
-    calls_started: Count = 0  # of a function with a concurrency, a rate or retries
+    memory_bytes_max: Count = 0
+    reading_s: float = 0.0
+    grouping_s: float = 0.0
+    records_reused: Count = 0
+    entries_unusable: Count = 0
+    calls_started: Count = 0
     calls_retried: Count = 0
-    writing_s: float = 0.0  # of grouping_s, in encoding and writing results
-    extra_items: Count = 0  # how many more items than records_in, if each is a batch for a call
-    items_reused: Count = 0  # the items of calls whose results came from the cache
-    seek_s: float = 0.0  # of wall_s, in reading the split up to the attempt's first record
+    writing_s: float = 0.0
+    extra_items: Count = 0
+    items_reused: Count = 0
+    seek_s: float = 0.0
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """``lost_sources``: the map outputs that could not be fetched or used, if that was the reason.
-    ``retry``: whether another attempt can succeed. ``suspect``: the record or key that failed.
-    ``is_local``: the cause can be the node. ``doubtful``: all records whose errors other attempts
-    must confirm (``scheduling/jobs/bad_record_evidence.py``). ``rest``: the records that were given
-    back, and so not checked for such errors. ``record``: the number in its split of the record at
-    which a map task has failed, if known. ``calls_started``: the managed calls that it has begun,
-    if known."""
+    """The outcome of an attempt that has failed.
+
+    Attributes:
+        retry: whether another attempt can succeed.
+        lost_sources: the map outputs that could not be fetched or used, if that was the cause.
+        suspect: the record or key that failed.
+        is_local: whether the node may be the cause.
+        doubtful: all records with unconfirmed failures, which other attempts must confirm
+            (``scheduling/jobs/bad_record_evidence.py``).
+        rest: the records that the attempt returned, and therefore did not check for such failures.
+        record: the number in its split of the record at which a map task failed, if known.
+        calls_started: the number of calls with call limits that the attempt started, if known.
+        lacks_files: whether ``checks_files`` found files missing, so that no record was read.
+    """
 
     failure: Failure
     retry: bool
@@ -490,23 +604,35 @@ class Failed(msgspec.Struct, frozen=True, tag=True, array_like=True):
     rest: Rest | None = None
     record: int = 0
     calls_started: Count | None = None
-    lacks_files: bool = False  # the result of ``checks_files``; no record was read
+    lacks_files: bool = False
 
 
 class Unconfirmed(msgspec.Struct, frozen=True, array_like=True):
-    """An output has skipped doubtful records. ``numbers``: those of the records in their split.
-    ``failed``: the outcome of the attempt if its output is not used."""
+    """Marks an output that has skipped records whose failures are not confirmed yet.
+
+    Attributes:
+        numbers: the numbers of these records in their split.
+        failed: the attempt's outcome if the output is not used.
+    """
 
     numbers: tuple[int, ...]
     failed: Failed
 
 
 class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The node that made the output serves it as ``name``. Its partitions follow one another, with
-    the lengths ``sizes``. ``rest``: the records that were given back and are not in it. In a stage
-    without a shuffle it is empty, and the task's items are ``kept`` in the ring. An output that
-    is ``unconfirmed`` must not count until probes have confirmed its doubtful records. If it is
-    compressed, ``sizes`` are the original lengths, and ``stored_sizes`` those in its block."""
+    """The outcome of a successful map attempt.
+
+    Attributes:
+        name: the name under which the producing node serves the output.
+        sizes: the uncompressed sizes of the partitions, which are stored consecutively.
+        rest: the records that the attempt returned, which the output does not cover.
+        kept: in a stage without a shuffle, the task's items, which are stored in the ring. The map
+            output itself is then empty.
+        streak: only set in a stage with call limits.
+        unconfirmed: if set, the output must not count until probes have confirmed the failures of
+            its skipped records.
+        stored_sizes: if the output is compressed, the sizes of the partitions in its block.
+    """
 
     name: str
     sizes: tuple[Count, ...]
@@ -514,40 +640,49 @@ class MapOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
     tally: Tally = Tally()
     rest: Rest | None = None
     kept: KeptOutput | None = None
-    streak: FailureStreak | None = None  # in a stage with limits for calls
+    streak: FailureStreak | None = None
     unconfirmed: Unconfirmed | None = None
     stored_sizes: tuple[Count, ...] = ()
 
 
 def get_piece_span(output: MapOutput) -> PartSpan:
-    """Return the records of a piece, or of the last output of an attempt that can make pieces."""
+    """Return the record range of a partial output, or of the final output that follows one."""
     assert output.kept is not None
     assert output.kept.part.span is not None
     return output.kept.part.span
 
 
 def add_counts(counts: Iterable[Counts]) -> Counts:
-    """Return the counts of an attempt, from those of its pieces and of its last output."""
+    """Sum the counts of an attempt's partial outputs and final output."""
     return Counts(*map(sum, zip(*map(msgspec.structs.astuple, counts), strict=True)))
 
 
 class ReduceOutput(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The part of the result that a reduce attempt has made."""
+    """The outcome of a successful reduce attempt, with its part of the result.
+
+    Attributes:
+        unconfirmed: as in :class:`MapOutput`, if the attempt has also mapped.
+        last_partition: the exclusive end of the reduced partitions, or 0 if the attempt has also
+            mapped.
+    """
 
     part: OutputPart
     counts: Counts
     tally: Tally = Tally()
-    unconfirmed: Unconfirmed | None = None  # as in MapOutput, if the attempt has also mapped
-    last_partition: Count = 0  # before which it has ended; 0 if it has also mapped
+    unconfirmed: Unconfirmed | None = None
+    last_partition: Count = 0
 
 
 class Checked(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """This node can unpickle the functions."""
+    """The outcome of a successful check: this node can unpickle the functions."""
 
 
 class Sampled(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The pickled list of ``bounds`` keys, in order. ``cut_short``: the time ran out while a record
-    was mapped, so user code may have left unfinished work in that process."""
+    """The outcome of a :class:`SampleWork`: a pickled, sorted list of ``bounds`` keys.
+
+    ``cut_short`` is true if time ran out while a record was being mapped, so that user code may
+    have left unfinished work in the worker.
+    """
 
     pickled: Annotated[bytes, msgspec.Meta(max_length=BOUNDS_BYTES_MAX)]
     bounds: int
@@ -555,13 +690,13 @@ class Sampled(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Counted(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The count of each part of a CountWork."""
+    """The outcome of a :class:`CountWork`: the line count of each part."""
 
     parts: tuple[LineCount, ...]
 
 
 class Probed(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The records of a probe that have failed again. The fields are as in Failed."""
+    """The outcome of a probe: the records that failed again. The fields are as in Failed."""
 
     doubtful: tuple[int, ...] = ()
     is_local: bool = False
@@ -578,6 +713,6 @@ class Running(msgspec.Struct, frozen=True, array_like=True):
     attempt: AttemptId
     records: int
     bytes_in: int
-    memory_bytes: Count = 0  # of its worker process; 0 if unknown
+    memory_bytes: Count = 0  # memory of the attempt's worker, or 0 if unknown
     calls: CallStatus | None = None
     failures: Failures = Failures()
