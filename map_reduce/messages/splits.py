@@ -307,7 +307,8 @@ class FileTexts(msgspec.Struct, frozen=True, tag=True, array_like=True):
     @classmethod
     def of(cls, texts: Sequence[FileText]) -> "FileTexts":
         """Create a split from whole files, which must all have the same format and storage."""
-        first, last = min(text.path for text in texts), max(text.path for text in texts)
+        first = min(text.path for text in texts)
+        last = max(text.path for text in texts)
         common_letters = takewhile(
             lambda letters: letters[0] == letters[1], zip(first, last, strict=False)
         )
@@ -416,8 +417,8 @@ def get_split_pieces(split: Split) -> tuple[bytes | BlockRef, ...]:
 
 def name_largest_block(split: Split) -> str:
     """Return the name of the largest block that a split needs, or "" if it needs none."""
-    pieces = get_split_block(split), *get_split_pieces(split)
-    blocks = [piece for piece in pieces if isinstance(piece, BlockRef)]
+    chunks = get_split_block(split), *get_split_pieces(split)
+    blocks = [chunk for chunk in chunks if isinstance(chunk, BlockRef)]
     return max(blocks, key=lambda block: block.size_bytes).name if blocks else ""
 
 
@@ -454,9 +455,9 @@ def get_split_bytes(split: Split) -> int:
         return sum(file.size for file in split.files)
     if isinstance(split, UnreadFiles):
         return 0
-    if pieces := get_split_pieces(split):
+    if chunks := get_split_pieces(split):
         return sum(
-            len(piece) if isinstance(piece, bytes) else piece.content_bytes for piece in pieces
+            len(chunk) if isinstance(chunk, bytes) else chunk.content_bytes for chunk in chunks
         )
     if (block := get_split_block(split)) is not None:
         return block.content_bytes

@@ -339,28 +339,28 @@ class ReduceWork(msgspec.Struct, frozen=True, tag=True, array_like=True):
     @classmethod
     def of(cls, first: int, last: int, partitions: int, sources: Iterable[Source]) -> "ReduceWork":
         """Create the work that reduces the partitions first … last - 1 from these sources."""
-        places: dict[Address, int] = {}
+        indices: dict[Address, int] = {}
         # Look nodes up by id(), which is faster than hashing their addresses.
         known: dict[int, tuple[Address, int]] = {}
         rows = []
         for source in sources:
             node = source.node
             if (entry := known.get(id(node))) is None:
-                entry = known[id(node)] = node, places.setdefault(node, len(places))
+                entry = known[id(node)] = node, indices.setdefault(node, len(indices))
             rows.append((entry[1], source.name, source.offset, source.length_bytes))
         prefix = rows[0][1][: rows[0][1].rfind("/") + 1] if rows else ""
         if not all(name.startswith(prefix) for _, name, _, _ in rows):
             prefix = ""
-        cut = len(prefix)
-        short = tuple((place, name[cut:], offset, size) for place, name, offset, size in rows)
-        return cls(first, last, partitions, prefix, tuple(places), short)
+        start = len(prefix)
+        short = tuple((index, name[start:], offset, size) for index, name, offset, size in rows)
+        return cls(first, last, partitions, prefix, tuple(indices), short)
 
     @property
     def sources(self) -> tuple[Source, ...]:
         """The sources in split order. The tuple is rebuilt on every access."""
         return tuple(
-            Source(self.nodes[place], self.prefix + name, offset, length)
-            for place, name, offset, length in self.rows
+            Source(self.nodes[index], self.prefix + name, offset, length)
+            for index, name, offset, length in self.rows
         )
 
 
