@@ -2,16 +2,16 @@
 
 Every process uses this package. Start with ``base.py``, then read ``jobs.py`` and ``work.py``.
 
-Each message is a frozen value; its type is its tag on the wire, its fields are an array in this
-order. The transport encodes and strictly validates them (``dht/transport/wire.py``); it never
-pickles. User functions, user data and user exceptions are opaque ``bytes`` that a node never
-unpickles.
+Each message is a frozen msgspec struct. On the wire, its class name is the tag, and its fields form
+an array in declaration order. The transport encodes and strictly validates messages
+(``dht/transport/wire.py``), and never uses pickle. The user's functions, data and exceptions are
+opaque ``bytes`` that a node never unpickles.
 
-Each request's docstring names its replies. Any request can also be answered with :class:`Busy`,
-:class:`No` or, by a node of another cluster, :class:`WrongCluster`.
+Each request's docstring names its possible responses. Any request can also get :class:`Busy`,
+:class:`No` or, from a node of another cluster, :class:`WrongCluster`.
 
-Worker processes import only ``work.py`` and what it needs. So the others are imported when a name
-is taken from the package itself.
+Workers import only ``work.py`` and its dependencies. The other modules are therefore imported
+lazily, when a name is first looked up in the package itself.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ else:
 
     def __getattr__(name: str) -> Any:
         if name in MODULES or name.startswith("__"):
-            raise AttributeError(name)  # so the import system looks for a module of this name
+            # The AttributeError makes the import system look for a submodule with this name.
+            raise AttributeError(name)
         requests = import_module("map_reduce.messages.requests")
         for known, value in vars(requests).items():
             if not known.startswith("__"):
