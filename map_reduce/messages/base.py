@@ -83,8 +83,7 @@ class Busy(Response, frozen=True):
 
 
 class No(Response, frozen=True):
-    """Response: the request was understood but rejected. ``reason`` is a human-readable
-    sentence."""
+    """Response: the request was understood but rejected. ``reason`` is human-readable."""
 
     reason: str
 

@@ -102,8 +102,7 @@ class NewPastJobs(NodeRequest, frozen=True):
 
 
 class PastJobIds(Response, frozen=True):
-    """The ids of the jobs that were added to a node's history, with the cursor for the next
-    request.
+    """The ids of the jobs added to a node's history, with the cursor for the next request.
 
     ``life`` changes whenever the node restarts, and the numbering then starts over.
     """

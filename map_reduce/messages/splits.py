@@ -32,8 +32,7 @@ class BlockRef(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
 
     @property
     def stored(self) -> "BlockRef":
-        """This reference without ``plain_bytes``, for stores and transfers, which never
-        decompress."""
+        """This reference without ``plain_bytes``, which stores and transfers do not use."""
         return BlockRef(self.name, self.size_bytes, self.digest)
 
 
@@ -211,8 +210,7 @@ class TextFormat(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Storage(msgspec.Struct, frozen=True, array_like=True):
-    """The settings for accessing a remote file. ``repr()`` hides them, as they can hold
-    credentials.
+    """The settings for accessing a remote file. ``repr()`` hides them to protect credentials.
 
     Attributes:
         address: the full URL, if the split's path omits its secret parts.

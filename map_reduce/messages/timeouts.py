@@ -222,7 +222,7 @@ SIGN_OF_LIFE_S = 1.0
 """Interval at which a node sends heartbeats to a client whose request it is holding.
 
 The node also checks each time whether the client is still connected. The client tolerates silence
-for this interval plus its own timeout, which by default equals a master's lease.
+for this interval plus its own timeout. By default, the sum equals a master's lease.
 """
 
 ACCEPT_S_MAX = 60.0

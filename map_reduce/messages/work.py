@@ -45,11 +45,10 @@ class Functions(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
     """The digest of the pickle, under which a worker caches the loaded functions."""
     imports: bytes = b""
-    """A digest of the installed packages that the script has imported, and of the settings that
-    affect their import.
+    """A digest of the script's imported packages, and of whatever affects their import.
 
-    A node imports them only once for all jobs with the same digest. For an embedded node, this
-    field instead has the names of the preloadable packages that the job needs.
+    A node imports these installed packages only once for all jobs with the same digest. For an
+    embedded node, this field instead names the preloadable packages that the job needs.
     """
     secrets: tuple[tuple[str, bytes], ...] = ()
     """The script's secret variables whose values occur in the pickle.

@@ -42,7 +42,7 @@ class LocalPeer(Protocol):
 
     @property
     def allowance_s(self) -> float:
-        """Extra time that this node currently adds to its timeouts, because it is lagging."""
+        """Extra time that this node currently adds to its timeouts because of high load."""
 
 
 class OrderPost(Protocol):

@@ -39,8 +39,7 @@ class LeasePolicy:
 
     Args:
         lease_s: the duration if the node has few masters and is not lagging.
-        allowance_s: returns the extra time that this node currently adds to timeouts because it is
-            lagging.
+        allowance_s: returns the extra time that this node currently adds to timeouts under load.
     """
 
     def __init__(self, lease_s: float, allowance_s: Callable[[], float] = lambda: 0.0) -> None:
@@ -81,8 +80,7 @@ class JobLease:
         return max(self._policy.lease_s, self._stretched_s)
 
     def length_after_s(self, previous_s: float) -> float:
-        """Return the lease duration for taking over from a master with a lease of
-        ``previous_s``."""
+        """Return the lease duration for a takeover, given the previous master's lease duration."""
         return max(self.length_s, min(2 * previous_s, self._policy.stretched_s_max))
 
     def note_claim(self, written_s: float) -> None:

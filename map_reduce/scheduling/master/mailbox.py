@@ -62,8 +62,7 @@ class Mailbox(Generic[T]):
             return self._acquire()
 
     def take(self) -> T | None:
-        """Remove and return the next event. If there is none, release the mailbox and return
-        None."""
+        """Pop the next event. If there is none, release the mailbox and return None."""
         with self._lock:
             if self._is_closed or not (self._queue or self._has_tick):
                 self._is_in_use = False
