@@ -1,12 +1,13 @@
-"""Defines the effects by which masters, watchers and executors use their node.
+"""Defines the effects through which masters, watchers and task runners do I/O.
 
-Their work is written once, as *steps*: generators that yield an effect and are sent its result, or
-are thrown its error. A driver executes the effects: on a node with threads and the ring
-(``server/driver.py``), in the simulators in virtual time (``testing/virtual_cluster/driver.py``).
-So the simulators run the same code as a node. Steps can also yield the effects of
-``dht/transport/effects.py`` and ``dht/records/effects.py``.
+Their logic is written as *steps*: generators that yield an effect and then receive its result, or
+have its exception thrown into them. A driver executes the effects. On a node it uses threads and
+the ring (``server/driver.py``), and in the simulators it uses virtual time
+(``testing/virtual_cluster/driver.py``), so the simulators run the same code as a node. Steps can
+also yield the effects in ``dht/transport/effects.py`` and ``dht/records/effects.py``.
 
-While a step waits for a result, it holds no lock except one taken with :class:`AcquireLock`.
+While a generator waits for a result, it must hold no locks other than those that it acquired with
+:class:`AcquireLock`.
 """
 
 from __future__ import annotations
@@ -23,27 +24,27 @@ T = TypeVar("T")
 
 
 class FetchBlock(NamedTuple):
-    """Fetch a block. The result is its bytes. Raises MapReduceError."""
+    """Effect that fetches a block and returns its bytes. Raises MapReduceError on failure."""
 
     ref: BlockRef
 
 
 class StoreBlock(NamedTuple):
-    """Store a block. The result is its BlockRef. Raises MapReduceError."""
+    """Effect that stores a block and returns its BlockRef. Raises MapReduceError on failure."""
 
     name: str
     data: bytes
 
 
 class PutFile(NamedTuple):
-    """Store a finished file, which is moved. Raises MapReduceError."""
+    """Effect that moves a finished file into the block store. Raises MapReduceError on failure."""
 
     ref: BlockRef
     path: str
 
 
 class StepLock(Protocol):
-    """A lock for steps that must not run at the same time, such as a ``threading.Lock``."""
+    """A lock, such as ``threading.Lock``, for procedures that must not run concurrently."""
 
     def acquire(self, blocking: bool = True) -> bool: ...
 
@@ -51,7 +52,7 @@ class StepLock(Protocol):
 
 
 class AcquireLock(NamedTuple):
-    """Wait for the lock. The steps that take it must release it."""
+    """Effect that blocks until a lock is acquired. The caller must release the lock."""
 
     lock: StepLock
 
@@ -61,35 +62,44 @@ Steps = Generator[StepEffect, Any, T]
 
 
 def as_steps(call: Callable[[], T]) -> Steps[T]:
-    """Wrap a call as steps that yield no effect. The call can keep its thread for long."""
+    """Wrap a function call in a generator that yields no effects. The call is allowed to block."""
     yield from ()
     return call()
 
 
 class ThreadGroup(Enum):
-    """The groups of threads that execute steps. Each has its own threads, so none waits for the
-    work of another."""
+    """The thread pools in which a driver runs procedures.
 
-    MASTERS = "master"  # becoming a job's master, which waits for its record
-    EVENTS = "master-event"  # events of jobs, which wait for nothing
-    SENDERS = "master-send"  # messages to other nodes, some of which may be silent
-    WRITERS = "master-write"  # writes of records, which can take longer still
-    FETCHERS = "fetching"  # fetching the input of attempts, which can be slow
-    STORERS = "attempts"  # storing the output of attempts
-    CHECKERS = "checks"  # checks of functions for clients
+    Each group has its own threads, so slow work in one group cannot starve another.
+    """
+
+    # Becomes a job's master, which blocks on the job's record.
+    MASTERS = "master"
+    # Handles job events, which never block.
+    EVENTS = "master-event"
+    # Sends messages to other nodes, some of which may be unresponsive.
+    SENDERS = "master-send"
+    # Writes records, which can take even longer than sending a message.
+    WRITERS = "master-write"
+    # Fetches the input of attempts, which can be slow.
+    FETCHERS = "fetching"
+    # Stores the output of attempts.
+    STORERS = "attempts"
+    # Checks user functions on behalf of clients.
+    CHECKERS = "checks"
 
 
 class Driver(Protocol):
-    """Executes steps."""
+    """Runs generator-based procedures, and executes the effects that they yield."""
 
     def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
-        """Execute steps soon, in parallel with others."""
+        """Schedule a procedure to run in the background, concurrently with others."""
 
     def finish(self, steps: Steps[T]) -> T:
-        """Execute steps in this thread. Raises what they raise."""
+        """Run a procedure to completion in the calling thread, and propagate its exceptions."""
 
     def close(self) -> None:
-        """Drop waiting steps, and return when the running ones have ended."""
+        """Discard queued procedures, and wait for the running ones to finish."""
 
 
 def to_bitmap(numbers: Iterable[int]) -> bytes:

@@ -1,9 +1,9 @@
-"""Counts the attempts at a job's tasks over all its masters.
+"""Counts the attempts at a job's tasks across all of its masters.
 
-Each master numbers its attempts at a task from 0. So a number tells how many there were at least,
-and the same attempt counts once, however many sources name it: the wins and counts in the ledger,
-the attempts that nodes run, and those that restarted nodes have noted on their disks. An attempt
-stays unknown only if it was lost together with its master and its node's notes.
+Each master numbers its attempts at a task from 0, so an attempt's number gives a lower bound on the
+count. An attempt is counted only once, however many sources mention it: the winners and counts in
+the ledger, the attempts that nodes are running, and those that restarted nodes had logged on disk.
+An attempt is missed only if both its master and its node's log are lost.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from map_reduce.scheduling.jobs.tasks import Task
 
 
 class AttemptCounts:
-    """The attempts of earlier masters. Those of this master are counted in the tasks.
+    """Counts the attempts of earlier masters. The current master's are counted in each task.
 
     Args:
-        epoch: this master's.
+        epoch: the current master's epoch.
     """
 
     def __init__(self, epoch: int) -> None:
         self._epoch = epoch
-        # By phase and task, then by first input record and epoch
+        # (phase, task) -> (first input record, epoch) -> number of attempts
         self._earlier: dict[tuple[str, int], dict[tuple[int, int], int]] = {}
 
     def add(self, counts: Iterable[AttemptsBegun]) -> None:
@@ -40,20 +40,22 @@ class AttemptCounts:
         )
 
     def total(self, tasks: Iterable[Task]) -> tuple[int, int]:
-        """Return how many attempts at these tasks were begun, and how many of them are repeats."""
+        """Return the number of attempts started for these tasks, and how many were repeats."""
         attempts = begun_tasks = 0
         for task in tasks:
             begun = task.attempts_begun - task.withdrawn
             attempts += begun
             known = self._earlier.get((task.phase, task.index), {})
-            if not task.place[1]:  # the first task of a split stands for all its parts
+            # Attribute a split's earlier attempts to its first task, so that they are counted only
+            # once.
+            if not task.place[1]:
                 attempts += sum(known.values())
             was_begun = begun or task.winner or task.attempts
             begun_tasks += bool(was_begun or any(first == task.place[1] for first, _ in known))
         return attempts, max(0, attempts - begun_tasks)
 
     def to_write(self, tasks: Iterable[Task]) -> tuple[AttemptsBegun, ...]:
-        """Return the counts for the shard of these tasks, without those that its wins imply."""
+        """Return the counts to store in these tasks' shard, omitting any that a winner implies."""
         counts: list[AttemptsBegun] = []
         implied = set()
         for task in tasks:

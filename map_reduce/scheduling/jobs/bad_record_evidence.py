@@ -1,20 +1,20 @@
-"""Decides when a record with a doubtful error counts as bad.
+"""Decides when an unconfirmed failure proves that a record is bad.
 
-Some errors, such as a missing file or a refused connection, can be caused by the record or by the
-node. An attempt reports all records with such errors
-(``execution/skipping/unconfirmed_failures.py``), and the task is repeated in *rounds*. A round has
-an attempt on every node that can run the task, and at least two attempts; two nodes are enough if
-the errors are answers of a server. Records that failed in every attempt of a round are *confirmed*:
-an attempt skips them if they fail again. The last attempt of a round can already do so, and usually
-completes the task.
+Some errors, such as a missing file or a refused connection, can be caused by either the record or
+the node. An attempt reports all records with such errors
+(``execution/skipping/unconfirmed_failures.py``), and the task is retried in *rounds*. A round
+consists of one attempt on every node that can run the task, and of at least two attempts. Two nodes
+are enough if the errors are responses from a server. Records that fail in every attempt of a round
+are *confirmed*, and later attempts skip them if they fail again. The last attempt of a round can
+already do so, and usually completes the task.
 
-Usually only the first attempt maps all records. The scheduler *holds* its output, and the other
-attempts of the round are *probes*, which map only the doubtful records. If the round confirms all
-of them, the held output counts. If a probe ends in any other way, the output is dropped, the probe
-is no evidence, and the whole task runs on the probe's node.
+Usually only the first attempt maps all records. The scheduler *holds* its output, and the round's
+other attempts are *probes*, which map only the records that failed. If the round confirms all of
+these, the held output is committed. If a probe has any other outcome, the output is discarded, the
+probe does not count as evidence, and the whole task reruns on the probe's node.
 
-Neither the evidence nor a held output is written to the ledger. Another master collects the
-evidence again: an output that is reported to it still says that it is unconfirmed.
+Neither the evidence nor a held output is written to the stored ledger. A new master collects the
+evidence again, because an output that is reported to it is still marked as unconfirmed.
 """
 
 from __future__ import annotations
@@ -26,34 +26,34 @@ from map_reduce.messages.identifiers import Member
 
 
 class Evidence(NamedTuple):
-    """What the attempts at a task have shown about its doubtful records."""
+    """The evidence that a task's attempts have collected about its unconfirmed failures."""
 
     confirmed: frozenset[int] = frozenset()
-    nodes: tuple[Member, ...] = ()  # of the attempts in this round
-    common: frozenset[int] = frozenset()  # the records that failed in all of them
+    nodes: tuple[Member, ...] = ()  # the node of each attempt in this round
+    common: frozenset[int] = frozenset()  # records that failed in every attempt of this round
     is_local: bool = False  # whether an error in this round can depend on the node
 
     def after(self, node: Member, doubtful: Collection[int], is_local: bool) -> Evidence:
-        """The evidence with one more failed attempt."""
+        """Return a copy of the evidence that includes one more failed attempt."""
         common = self.common.intersection(doubtful) if self.nodes else frozenset(doubtful)
         return Evidence(self.confirmed, (*self.nodes, node), common, self.is_local or is_local)
 
     def is_complete(self, able: Collection[Member]) -> bool:
-        """Whether the round is over. ``able``: the nodes that can run the task."""
+        """Return whether the round is over. ``able`` lists the nodes that can run the task."""
         tried = set(self.nodes)
         is_enough = tried.issuperset(able) or (len(tried) > 1 and not self.is_local)
         return len(self.nodes) > 1 and is_enough
 
     def can_confirm(self, doubtful: Collection[int]) -> bool:
-        """Whether all these records are confirmed, or can be at the end of this round."""
+        """Return whether all these records are confirmed, or still can be in this round."""
         return (self.confirmed | self.common).issuperset(doubtful)
 
     def concluded(self) -> Evidence:
-        """The evidence at the start of the next round."""
+        """Finish the round, and return the evidence with which the next round starts."""
         return Evidence(self.confirmed | self.common)
 
     def confirmed_for(self, node: Member, able: Collection[Member]) -> frozenset[int]:
-        """The records that the next attempt, on this node, skips if they fail."""
+        """Return the records that the next attempt on ``node`` should skip if they fail."""
         is_last = self._replace(nodes=(*self.nodes, node)).is_complete(able)
         return self.confirmed | self.common if is_last else self.confirmed
 

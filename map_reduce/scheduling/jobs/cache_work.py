@@ -1,4 +1,4 @@
-"""Tells each map attempt of a job with a cache where its output is, or belongs."""
+"""Determines the cache entries that each map attempt reads or writes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class StageCache:
         }
 
     def work(self, task: MapTask, input_: int) -> CacheWork | None:
-        """Return the cache's part of an attempt at a task of this input; None if it has none."""
+        """Return the cache instructions for an attempt at a task, or None if it is uncached."""
         if (read := self._inputs.get(input_)) is None:
             return None
         number = task.index - self._starts[input_]

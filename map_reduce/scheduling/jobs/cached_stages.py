@@ -1,5 +1,8 @@
-"""Converts between the end of a stage, which includes all earlier stages, and its form in the
-cache, which does not. So a stage can be reused although an earlier, unrelated one has changed."""
+"""Converts stage results to and from the form in which they are cached.
+
+A ``StageEnd`` includes the totals of all earlier stages, but its cached form does not. A stage can
+therefore be reused even if an earlier, unrelated stage has changed.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,11 @@ OutputParts = tuple[OutputPart, ...]
 def describe_end(
     cached: CachedStage, end: StageEnd, before: Progress, earlier: Tally, tokens: ObjectTokens
 ) -> StoredStage | None:
-    """Return a stage as the cache stores it, or None if another run could end differently.
+    """Convert a stage's result to its cached form. Return None if a rerun could give another
+    result.
 
     Args:
-        before, earlier: the progress and the tally of the job at the beginning of the stage.
+        before, earlier: the job's progress and tally when the stage started.
     """
     tally = _subtract_tally(end.tally, earlier)
     skips = tally.records_skipped + tally.keys_skipped
@@ -69,20 +73,20 @@ def _subtract_tally(total: Tally, earlier: Tally) -> Tally:
 
 
 def add_tally(earlier: Tally, own: Tally) -> Tally:
-    """Return the tally of the earlier stages and a reused one."""
+    """Return the sum of the earlier stages' tally and a cached stage's own tally."""
     total = JobTally(earlier)
     total.add("map", (0, 0), own)
     return total.final()
 
 
 def list_reused_parts(cached: CachedStage, stored: StoredStage) -> tuple[OutputParts, OutputParts]:
-    """Return the output of a reused stage and its samples; nothing if no stage needs them."""
+    """Return a cached stage's output parts and samples. Each is empty if no stage needs it."""
     parts = map(OutputPart, stored.counts, [b""] * len(stored.counts), cached.blocks)
     return tuple(parts), () if cached.sample is None else (OutputPart(0, b"", cached.sample),)
 
 
 def summarize_reused(stage: Stage, stored: StoredStage) -> StageProgress:
-    """Describe a reused stage, which has had no tasks and has taken no time."""
+    """Return the progress summary of a cached stage, which ran no tasks and took no time."""
     summary = stored.summary
     return StageProgress(
         stage.name,

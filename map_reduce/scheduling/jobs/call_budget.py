@@ -1,14 +1,14 @@
 """Divides a stage's ``calls_max`` among its attempts (``docs/internals/calls.md``).
 
-Each attempt gets a *total*: the most calls that it begins in its whole life. The master raises it
-step by step. Two rules make the limit hard::
+Each attempt is granted a *total*: the maximum number of calls that it can start in its lifetime.
+The master raises the total in steps. Two rules make ``calls_max`` a hard limit::
 
-    calls that have begun  <=  charged  <=  reserved in the job's record  <=  calls_max
+    calls started  <=  charged  <=  reserved in the job's record  <=  calls_max
 
-- An attempt is *charged* with its whole total, until it says how many calls it has begun. One that
-  is lost never says that.
-- Nothing is granted before the job's record *reserves* it. A new master is charged with all that
-  is reserved, since it cannot know how much of it the earlier one has granted.
+- An attempt is *charged* for its entire total until it reports how many calls it actually started.
+  A lost attempt never does.
+- Calls are granted only after they are *reserved* in the job's record. A new master is charged for
+  the entire reservation, since it cannot know how much of it the previous master granted.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ from map_reduce.errors import CallLimitError
 from map_reduce.messages import AttemptId, CallLimits, CallStatus, Failure
 
 STEP_CALLS_MIN, STEP_ROUNDS_MIN, STEPS = 50, 4, 16
-"""These set how many calls an attempt is granted in advance, which is the most that its death can
-waste. The attempts share ``1 / STEPS`` of the limit, or ``STEP_ROUNDS_MIN`` times the concurrency
-if that is more, and each gets at least ``STEP_CALLS_MIN`` calls."""
+"""Parameters for the number of calls that an attempt is granted in advance.
+
+That number bounds the calls that are wasted if the attempt dies. The attempts share ``1 / STEPS``
+of the limit, or ``STEP_ROUNDS_MIN`` times the concurrency if that is larger, and each gets at least
+``STEP_CALLS_MIN`` calls.
+"""
 
 
 class _Account(msgspec.Struct):
-    """The calls of one attempt.
+    """The call budget of one attempt.
 
     Attributes:
-        total: what it may begin; None if it is adopted and has not reported yet.
-        held: the highest total that it can still obey.
-        prepaid: the calls that it had begun under earlier masters.
+        total: how many calls it can start. None if it was adopted and has not reported yet.
+        held: the highest total that it might still be using.
+        prepaid: how many calls it started under earlier masters.
     """
 
     total: int | None
@@ -46,13 +49,13 @@ class _Account(msgspec.Struct):
 
     @property
     def is_starved(self) -> bool:
-        """Whether a record waits for a call, and all that were granted have begun."""
+        """Whether a record is waiting for a call, but all granted calls have been used."""
         status = self.status
         return status is not None and bool(status.waiting) and status.started >= self.held
 
     @property
     def is_stuck(self) -> bool:
-        """Whether it can neither get a further answer nor give calls back."""
+        """Whether the attempt can neither produce another result nor release unused calls."""
         status = self.status
         if status is None or status.in_flight or status.started < self.held:
             return False
@@ -60,11 +63,11 @@ class _Account(msgspec.Struct):
 
 
 class CallBudget:
-    """The calls that one stage can still begin.
+    """Enforces ``calls_max`` across the attempts of one stage.
 
     Attributes:
-        charged: the most calls that can have begun, or can still begin without a new grant.
-        reserved: the number in the job's record.
+        charged: upper bound on the calls that have started, or can start without a new grant.
+        reserved: the number of calls that are reserved in the job's record.
     """
 
     def __init__(self, limits: CallLimits) -> None:
@@ -73,23 +76,24 @@ class CallBudget:
         self._limits = limits
         self._limit = limits.calls_max - limits.calls_spent
         self._accounts: dict[AttemptId, _Account] = {}
-        self._requested = 0  # the highest reservation, also if it is not written yet
+        # The highest reservation requested so far, even if it has not been written yet.
+        self._requested = 0
         self._step = STEP_CALLS_MIN
         self._has_losses = False
 
     @property
     def is_ready(self) -> bool:
-        """Whether attempts should start. Before a reservation is written, they could not call."""
+        """Whether attempts should start. They cannot make calls until a reservation is written."""
         return self.charged < self.reserved or self.reserved >= self._limit
 
     def take_over(self, reserved: int, adopted: list[AttemptId]) -> None:
-        """Continue after another master, with these attempts of it."""
+        """Resume from a previous master's reservation, and adopt its running attempts."""
         self.charged = self.reserved = self._requested = reserved
         self._has_losses = bool(reserved)
         self._accounts = {attempt: _Account(None) for attempt in adopted}
 
     def plan_reservation(self, lanes: int) -> int | None:
-        """Return a higher number for the job's record, if ``lanes`` attempts will need it soon."""
+        """Return a larger reservation if ``lanes`` concurrent attempts will soon need one."""
         shared = max(self._limit / STEPS, STEP_ROUNDS_MIN * self._limits.concurrency)
         self._step = max(STEP_CALLS_MIN, math.ceil(shared / lanes))
         ahead = lanes * self._step
@@ -99,13 +103,15 @@ class CallBudget:
         return self._requested
 
     def begin(self, attempt: AttemptId, openings: int) -> int:
-        """Return the first total of an attempt, as one of ``openings`` that start now."""
+        """Return the initial total of an attempt, which is one of ``openings`` that start now."""
         account = self._accounts[attempt] = _Account(0)
         return self._grant(account, min(self._step, math.ceil(self._free / openings)))
 
     def note(self, attempt: AttemptId, status: CallStatus, *, is_current: bool) -> int:
-        """Note an attempt's report, and return its total. ``is_current``: the report is made under
-        the attempt's latest allowance."""
+        """Process an attempt's status report, and return its new total.
+
+        ``is_current`` is set if the attempt had received its latest quota when it sent the report.
+        """
         account = self._accounts[attempt]
         if account.total is None:
             account.total = account.held = account.prepaid = status.started
@@ -114,7 +120,8 @@ class CallBudget:
         if account.status is None or status.started >= account.status.started:
             account.status = status
         if not account.has_begun:
-            # It can be waiting for the slot of an attempt that waits for these calls.
+            # Revoke the grant, since this attempt may be queued behind an attempt that needs these
+            # calls to finish.
             if any(other.is_starved for other in self._accounts.values()):
                 account.total = account.prepaid
             return account.total
@@ -125,16 +132,16 @@ class CallBudget:
         return account.total
 
     def settle(self, attempt: AttemptId, started: int) -> None:
-        """Charge an attempt that has ended with only the calls that it has begun."""
+        """Charge a finished attempt only for the calls that it actually started."""
         account = self._accounts.pop(attempt)
         self._hold(account, max(account.prepaid, min(account.held, started)))
 
     def forget(self, attempt: AttemptId) -> None:
-        """Note that an attempt is gone. Unless it was settled, it stays charged with its total."""
+        """Remove an attempt. Unless it was settled, its entire total remains charged."""
         self._has_losses |= self._accounts.pop(attempt, None) is not None
 
     def verdict(self) -> Failure | None:
-        """Return the job's failure if a call is needed, none is left, and all have ended."""
+        """Return a failure if more calls are needed, none remain, and none are in flight."""
         accounts = self._accounts.values()
         if self.charged < self._limit or not any(account.is_starved for account in accounts):
             return None

@@ -1,15 +1,15 @@
-"""Divides a stage's concurrency and rate among its attempts (``docs/internals/calls.md``).
+"""Divides a stage's concurrency and rate limits among its attempts (``docs/internals/calls.md``).
 
-The rule is that of a bank account: only what nobody can be using is handed out. An attempt *holds*
-the most that any allowance which it may still obey permits::
+Capacity is granted only if no attempt can possibly be using it. An attempt therefore *holds* the
+largest of all quotas that it might still be applying::
 
-    raised      the attempt holds more from the moment when the order is sent
-    lowered     it holds less when it has confirmed that version, and its calls have ended
-    ended       it holds nothing
-    given up    it holds its share until its lease has run out
+    raised      it holds the higher quota as soon as the message is sent
+    lowered     it holds less once it has confirmed that version and its excess calls have finished
+    finished    it holds nothing
+    abandoned   it holds its quota until its lease expires
 
-After a takeover, any node can have attempts with leases of the previous master. Until these have
-run out, nothing is handed out, and adopted attempts only keep what they report.
+After a takeover, any node can have attempts with leases from the previous master. Until those
+leases expire, nothing is granted, and adopted attempts only keep the quotas that they report.
 """
 
 from __future__ import annotations
@@ -25,47 +25,54 @@ from map_reduce.messages.timeouts import ALLOWANCE_RENEWAL_S, ALLOWANCE_TRANSIT_
 from map_reduce.scheduling.jobs.call_rate import CallPace
 
 STARTING_S = 2.0
-"""An attempt that has made no call keeps a full share for this long. Then it probably waits for a
-slot or loads a model."""
+"""How long an attempt that has made no calls keeps a full quota.
+
+After that, it is probably waiting for a slot or loading a model.
+"""
 
 PACE_S = 1.0
-"""The time over which an attempt's use of the rate is measured."""
+"""The window over which an attempt's call rate is measured."""
 
 HEADROOM = 1.5
-"""An attempt that does not wait for the rate keeps this multiple of what it uses."""
+"""An attempt that is not being throttled keeps this multiple of its measured call rate."""
 
 TRICKLE = 0.02
-"""The least part of an equal share of the rate that an attempt keeps, for its retries."""
+"""Minimum fraction of its fair share of the rate limit that an attempt keeps, for retries."""
 
 RATE_STEP = 0.02
-"""A smaller relative change of a rate is not worth an order."""
+"""Minimum relative change in an attempt's rate limit that justifies sending a new quota."""
 
 HANDOVER_S = 4.0
-"""An attempt that is preferred gets only as much as lets it run for this long. So its share moves
-on gradually, and before it is idle."""
+"""A prioritized attempt gets only as much quota as its remaining calls can use for this long.
+
+Its quota therefore shifts to the next attempt gradually, before it runs out of work.
+"""
 
 PREFERRED_CALLS_MAX = 256
-"""It gets no more calls than this, since one process has to make them."""
+"""Maximum concurrency claimed for a prioritized attempt, which runs in a single process."""
 
 VERSIONS_PER_EPOCH = 1 << 40
 
 
 class _AttemptShare(msgspec.Struct):
-    """What one attempt was allowed, what it holds, and what it has reported."""
+    """One attempt's latest quota, the capacity that it holds, and its reported usage."""
 
-    allowance: Allowance | None  # None: adopted, and it has not reported yet
+    # The latest quota. None if the attempt was adopted and has not reported yet.
+    allowance: Allowance | None
     held_calls: int
     held_rate: float
     lane: int
     began_s: float
     sent_s: float
-    paced_s: float  # when the current measurement of its pace began
-    paced_calls: int = 0  # how many calls it had started then
+    paced_s: float  # start of the current rate measurement
+    paced_calls: int = 0  # calls started before that measurement
     pace_per_s: float = math.inf
-    waited_s: float = -math.inf  # when it last reported a call that waits for the rate
+    waited_s: float = -math.inf  # when the attempt last reported a throttled call
     status: CallStatus | None = None
-    is_known: bool = True  # False: it can still obey an allowance of an earlier master
-    total: int | None = None  # for its next allowance (``call_budget.py``)
+    # False while the attempt might still be using a quota from an earlier master.
+    is_known: bool = True
+    # The call budget to include in the next quota (call_budget.py).
+    total: int | None = None
 
     def is_starting(self, now_s: float) -> bool:
         has_begun = self.status is not None and (self.status.wanted or self.status.started)
@@ -83,12 +90,14 @@ class _AttemptShare(msgspec.Struct):
 
 
 class CallShares:
-    """The shares of one stage's attempts.
+    """Allocates concurrency and rate quotas to the attempts of one stage.
 
     Args:
-        epoch: the master's. Its allowances overrule those of earlier masters.
-        lease_s: of each allowance; infinite if no attempt can be cut off from the master.
-        can_change: whether orders reach attempts that run. Otherwise each keeps its first share.
+        epoch: the master's epoch. Its quotas supersede those of earlier masters.
+        lease_s: how long each quota is valid. Infinite if attempts cannot lose contact with the
+            master.
+        can_change: whether running attempts can be sent messages. If not, each keeps its first
+            quota.
     """
 
     def __init__(self, limits: CallLimits, epoch: int, lease_s: float, can_change: bool) -> None:
@@ -97,25 +106,28 @@ class CallShares:
         self._can_change = can_change
         self._versions = count(epoch * VERSIONS_PER_EPOCH)
         self._shares: dict[AttemptId, _AttemptShare] = {}
-        self._given_up: list[tuple[float, _AttemptShare]] = []  # each with the time when it is free
+        # The quotas of abandoned attempts, each with the time at which it expires.
+        self._given_up: list[tuple[float, _AttemptShare]] = []
         self._closed_until_s = -math.inf
-        self._has_history = False  # whether attempts that are gone can have made calls
+        # Whether attempts that are no longer tracked may have made calls.
+        self._has_history = False
         self._pace = CallPace()
-        self._pace_per_s = math.inf  # for each admitted record
+        # The adaptive rate limit (call_rate.py), divided by the number of admitted records.
+        self._pace_per_s = math.inf
 
     @property
     def is_limited(self) -> bool:
-        """Whether there is anything to divide."""
+        """Whether the stage has a concurrency limit, a rate limit or a call budget."""
         limits = self._limits
         return bool(limits.concurrency or limits.rate_per_s) or limits.calls_max is not None
 
     def held(self) -> tuple[int, float]:
-        """The calls and the rate that attempts can be using."""
+        """Return the total concurrency and rate that attempts might currently be using."""
         shares = [*self._shares.values(), *(share for _, share in self._given_up)]
         return sum(share.held_calls for share in shares), sum(share.held_rate for share in shares)
 
     def openings(self, wanted: int, now_s: float) -> int:
-        """How many of the ``wanted`` new attempts can get a useful share now."""
+        """Return how many of the ``wanted`` new attempts can get a useful quota now."""
         if not (wanted and self.is_limited):
             return wanted
         if self._is_closed(now_s):
@@ -129,7 +141,7 @@ class CallShares:
     def begin(
         self, attempt: AttemptId, openings: int, now_s: float, total: int | None = None
     ) -> Allowance:
-        """Give a new attempt its part of the free share, divided among the :meth:`openings`."""
+        """Grant a new attempt its first quota: the free capacity divided by ``openings``."""
         calls = 1
         rate = math.inf
         lane = 0
@@ -151,7 +163,7 @@ class CallShares:
         return allowance
 
     def take_over(self, adopted: Sequence[AttemptId], now_s: float) -> None:
-        """Continue after another master, with these attempts of it."""
+        """Adopt a previous master's attempts, and grant nothing until its leases have expired."""
         self._closed_until_s = self._expiry_s(now_s, now_s)
         self._has_history = True
         for lane, attempt in enumerate(adopted):
@@ -160,27 +172,28 @@ class CallShares:
             )
 
     def end(self, attempt: AttemptId, now_s: float, *, may_run: bool) -> None:
-        """Take an attempt's share back. ``may_run``: it is not known to have ended."""
+        """Release an attempt's quota, or let it expire if the attempt ``may_run`` still."""
         share = self._shares.pop(attempt)
         self._has_history = True
         if may_run and self.is_limited:
             self._given_up.append((self._expiry_s(share.sent_s, now_s), share))
 
     def settled_s(self, now_s: float) -> float:
-        """Return when the shares of all attempts that were given up are free."""
+        """Return the time by which the quotas of all abandoned attempts will have expired."""
         return max([now_s, *(free_s for free_s, _ in self._given_up)])
 
     def is_current(self, attempt: AttemptId, status: CallStatus) -> bool:
-        """Whether a report confirms the attempt's latest allowance."""
+        """Return whether a status report confirms the attempt's latest quota."""
         latest = self._shares[attempt].allowance
         return latest is not None and status.allowance.version == latest.version
 
     def note(
         self, attempt: AttemptId, status: CallStatus, now_s: float, total: int | None = None
     ) -> Allowance | None:
-        """Note an attempt's report. Returns an allowance to send, if one is due.
+        """Process an attempt's status report, and return a quota to send if one is due.
 
-        Leases are only renewed here, so an attempt that is not heard stops calling.
+        Leases are renewed only here, so an attempt whose reports are not received stops making
+        calls.
         """
         share = self._shares[attempt]
         if not self._can_change:
@@ -190,7 +203,8 @@ class CallShares:
         share.total = total
         if share.allowance is None:
             return self._confirm_adopted(share, status, now_s)
-        # Without a concurrency, a refused call holds up its whole worker anyway.
+        # Without a concurrency limit, a rejected call blocks its whole worker anyway, so no
+        # adaptive rate limit is needed.
         if self._limits.concurrency and self._pace.note(before, status, now_s):
             admitted = sum(each.status.admitted for each in self._shares.values() if each.status)
             self._pace_per_s = self._pace.per_s / (admitted or self._limits.concurrency)
@@ -210,8 +224,11 @@ class CallShares:
     def rebalance(
         self, waiting: int, now_s: float, *, in_order: bool = False
     ) -> Iterator[tuple[AttemptId, Allowance]]:
-        """Yield the allowances that move shares to the attempts that can use them, and that make
-        room for ``waiting`` more attempts. ``in_order``: prefer those with earlier input."""
+        """Yield new quotas that shift capacity to the attempts that can use it.
+
+        Capacity is also freed for ``waiting`` additional attempts. With ``in_order``, attempts with
+        earlier input take priority.
+        """
         if not (self._can_change and self.is_limited and self._shares) or self._is_closed(now_s):
             return
         free_calls, free_rate = self._free(now_s)
@@ -231,8 +248,10 @@ class CallShares:
                 yield attempt, self._allow(share, calls, rate, now_s)
 
     def _claims(self) -> dict[int, float]:
-        """The part of the limits that each attempt can claim, by its position among the shares, and
-        in the order of the input."""
+        """Return the fraction of the limits that each attempt can claim with priority.
+
+        The keys are positions in ``_shares``, and are ordered by the attempts' input.
+        """
         paces = [share.pace_per_s for share in self._shares.values()]
         if not any(map(math.isfinite, paces)):
             return {}
@@ -248,7 +267,7 @@ class CallShares:
     def _targets(
         self, waiting: int, now_s: float, claims: Mapping[int, float]
     ) -> Iterator[tuple[int, float]]:
-        """The calls and the rate that each attempt should have."""
+        """Return the target concurrency and rate of each attempt."""
         shares = self._shares.values()
         newcomers = [math.inf] * waiting
         attempts = len(shares) + waiting
@@ -263,7 +282,7 @@ class CallShares:
         return zip(calls, rates, strict=True)
 
     def _confirm_adopted(self, share: _AttemptShare, status: CallStatus, now_s: float) -> Allowance:
-        """Let an adopted attempt keep what it has, as far as the limits permit."""
+        """Let an adopted attempt keep its reported quota, as far as the limits permit."""
         calls = 1
         rate = math.inf
         if self.is_limited:
@@ -284,7 +303,7 @@ class CallShares:
         return share.allowance
 
     def _free(self, now_s: float) -> tuple[float, float]:
-        """The calls and the rate that nobody holds; infinite if they are not limited."""
+        """Return the unallocated concurrency and rate. Each is infinite if it is unlimited."""
         self._given_up = [entry for entry in self._given_up if entry[0] > now_s]
         (calls, rate), limits = self.held(), self._limits
         return (
@@ -293,14 +312,16 @@ class CallShares:
         )
 
     def _is_closed(self, now_s: float) -> bool:
-        """Whether allowances of an earlier master can be in use."""
+        """Return whether quotas from an earlier master might still be in use."""
         if now_s < self._closed_until_s:
             return True
         return not all(share.is_known for share in self._shares.values())
 
     def _expiry_s(self, sent_s: float, now_s: float) -> float:
-        """When an attempt that is not wanted has surely stopped calling. Without leases, the order
-        to stop it cannot be lost."""
+        """Return the time by which an abandoned attempt is certain to have stopped making calls.
+
+        If quotas have no lease, the message that stops the attempt cannot get lost.
+        """
         end_s = sent_s + self._lease_s if math.isfinite(self._lease_s) else now_s
         return end_s + ALLOWANCE_TRANSIT_S
 
@@ -317,8 +338,11 @@ def _measure(share: _AttemptShare, status: CallStatus, now_s: float) -> None:
 
 
 def divide_fairly(total: float, wanted: Sequence[float]) -> list[float]:
-    """Divide ``total`` into equal parts, except that nobody gets more than it wants while another
-    wants more (max-min fairness). What nobody wants is divided equally."""
+    """Divide ``total`` among the demands in ``wanted`` with max-min fairness.
+
+    The parts are equal, except that no part exceeds its demand while another demand is unmet. Any
+    surplus is divided equally.
+    """
     parts = [0.0] * len(wanted)
     left = total
     for served, index in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
@@ -330,11 +354,11 @@ def divide_fairly(total: float, wanted: Sequence[float]) -> list[float]:
 def divide_by_claims(
     total: float, wanted: Sequence[float], claims: Mapping[int, float], least: float
 ) -> list[float]:
-    """Divide ``total`` fairly, except that claims for more are met first, in their order.
+    """Divide ``total`` fairly, but first satisfy, in order, any claims for more than a fair share.
 
     Args:
-        claims: fractions of the total, by their positions in ``wanted``.
-        least: what remains for each of the others.
+        claims: maps positions in ``wanted`` to fractions of the total.
+        least: the minimum that a claim must leave for each other recipient.
     """
     parts = dict[int, float]()
     others = list(range(len(wanted)))
@@ -354,7 +378,7 @@ def _place(attempt: AttemptId) -> tuple[int, int]:
 
 
 def _round_parts(parts: Sequence[float]) -> list[int]:
-    """Round parts to whole numbers with the same sum. The first ones are rounded up."""
+    """Round the parts to integers while preserving their sum. Earlier parts are rounded up."""
     whole = [math.floor(part + 1e-9) for part in parts]
     spare = round(sum(parts)) - sum(whole)
     for index, part in enumerate(parts):

@@ -1,4 +1,4 @@
-"""Schedules what is special about a stage whose function has a concurrency, a rate or retries."""
+"""Extra scheduling logic for a stage with a concurrency limit, a rate limit or retries."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, Task
 
 RATE_WINDOW_S = 5.0
-"""The calls a second that users see are the mean over this time."""
+"""The window over which the displayed call rate is averaged."""
 
 
 class CallStage:
-    """Decides how many attempts run, tells them their shares, and counts their calls.
+    """Limits how many of a stage's attempts run, sends them their quotas, and counts their calls.
 
     Args:
         attempts: the scheduler's attempts in flight.
@@ -70,9 +70,10 @@ class CallStage:
         self._is_taken_over = False
         self._statuses: dict[AttemptId, CallStatus] = {}
         self._started = self._retried = 0
-        self._record_s: float | None = None  # in the last task that has made calls
-        self._recent = 0  # calls that have begun under this master
-        self._samples: deque[tuple[float, int]] = deque()  # times, and that number at each
+        # Time per record in the most recent task that made calls.
+        self._record_s: float | None = None
+        self._recent = 0  # calls started under this master
+        self._samples: deque[tuple[float, int]] = deque()  # (time, value of _recent)
 
     @property
     def _lanes(self) -> int:
@@ -81,12 +82,12 @@ class CallStage:
 
     @property
     def _is_awaited(self) -> bool:
-        """Whether a loop waits for the results of a stage with a concurrency."""
+        """Whether the stage has a concurrency limit, and streams its results to a loop."""
         return self._ledger.stage.can_have_pieces and self._ledger.stage.has_loop
 
     @property
     def has_short_tasks(self) -> bool:
-        """Whether each task is cut to :meth:`task_records` when it begins."""
+        """Whether each task is shortened to :meth:`task_records` records when it starts."""
         can_prefer = self._can_change and can_prefer_first_lane(self.limits, self._lanes)
         return self._is_awaited and not can_prefer
 
@@ -94,12 +95,12 @@ class CallStage:
         return count_streamed_records(self.limits, max(1, self._lanes), self._record_s)
 
     def divide_tasks(self) -> None:
-        """Divide the tasks that have not begun, if slow calls will not divide them."""
+        """Divide the pending tasks up front, in stages where slow calls do not divide them."""
         if self.limits.concurrency and not self.has_short_tasks:
             divide_among_lanes(self._ledger, max(1, self._lanes))
 
     def take_over(self, calls_reserved: int, now_s: float) -> None:
-        """Continue with the adopted attempts and the committed tasks of another master."""
+        """Resume with the running attempts and committed tasks of a previous master."""
         self._is_taken_over = True
         self.shares.take_over([*self._attempts], now_s)
         if self.budget is not None:
@@ -109,7 +110,7 @@ class CallStage:
             self._retried += counts.calls_retried
 
     def verdict(self) -> Failure | None:
-        """Return the job's failure, if its calls cannot go on."""
+        """Return the job's failure if the stage cannot continue making calls, or else None."""
         if self.budget is None:
             return self.breaker.verdict()
         if not self._can_change:
@@ -121,11 +122,11 @@ class CallStage:
         return self.breaker.verdict() or self.budget.verdict()
 
     def plan_reservation(self) -> int | None:
-        """Return the calls that the job's record should reserve, if it needs a higher number."""
+        """Return the number of calls to reserve in the job's record, if it must be raised."""
         return None if self.budget is None else self.budget.plan_reservation(max(1, self._lanes))
 
     def count_startable(self, tasks: int) -> int:
-        """How many of the waiting ``tasks`` should begin, if there are shares for them."""
+        """Return how many of the waiting ``tasks`` should start, if quota is available."""
         if not (tasks and self.shares.is_limited):
             return tasks
         if self.budget is not None and not self.budget.is_ready:
@@ -135,7 +136,7 @@ class CallStage:
         return max(0, min(tasks, free_slots, self._lanes - len(self._attempts)))
 
     def begin(self, id_: AttemptId, task: Task, work: Work, openings: int, now_s: float) -> Work:
-        """Return a new attempt's work with its share, as one of ``openings`` that start now."""
+        """Add a quota to the work of a new attempt, which is one of ``openings`` that start now."""
         assert isinstance(work, MapWork)
         total = None if self.budget is None else self.budget.begin(id_, openings)
         allowance = self.shares.begin(id_, openings, now_s, total)
@@ -147,7 +148,7 @@ class CallStage:
         return replace(work, cache=None, calls=calls)
 
     def note(self, attempt: Attempt, status: CallStatus, now_s: float) -> Iterator[Allow]:
-        """Note the status in a heartbeat. Yields an order if a lease is to be renewed."""
+        """Process a heartbeat's call status, and yield an Allow effect if a quota is due."""
         self._count(attempt.id, status.started, status.retried)
         self.breaker.note(attempt.id, status.streak, now_s)
         known = self._statuses.get(attempt.id, status)
@@ -172,17 +173,17 @@ class CallStage:
             self.breaker.note(attempt.id, output.streak, now_s)
 
     def note_failure(self, attempt: Attempt, started: int | None) -> None:
-        """Count the calls that an attempt has begun before it failed, if they are known."""
+        """Count the calls that an attempt started before it failed, if their number is known."""
         self._count(attempt.id, started or 0, 0)
         self.settle(attempt, started)
 
     def settle(self, attempt: Attempt, started: int | None) -> None:
-        """Note how many calls an attempt that is over has begun, if that is known."""
+        """Charge the budget for the calls that a finished attempt started, if that is known."""
         if self.budget is not None and started is not None:
             self.budget.settle(attempt.id, started)
 
     def end(self, attempt: Attempt, now_s: float, *, may_run: bool) -> None:
-        """Forget an attempt. ``may_run``: it is not known to have ended."""
+        """Stop tracking an attempt. ``may_run`` is set if it might still be running."""
         self._statuses.pop(attempt.id, None)
         self.breaker.forget(attempt.id)
         if self.budget is not None:
@@ -190,14 +191,14 @@ class CallStage:
         self.shares.end(attempt.id, now_s, may_run=may_run)
 
     def rebalance(self, waiting: int, now_s: float) -> Iterator[Allow]:
-        """Yield the orders that move shares, with room for ``waiting`` more tasks."""
+        """Yield Allow effects that rebalance the quotas and free some for ``waiting`` tasks."""
         in_order = self._is_awaited and not self.has_short_tasks
         startable = self.count_startable(waiting)
         for id_, allowance in self.shares.rebalance(startable, now_s, in_order=in_order):
             yield Allow(self._attempts[id_].node.member, id_, allowance)
 
     def sample(self, now_s: float) -> None:
-        """Note the number of calls so far. Called at each tick."""
+        """Sample the call count, from which the call rate is computed. Called on every tick."""
         self._samples.append((now_s, self._recent))
         while now_s - self._samples[0][0] > RATE_WINDOW_S:
             self._samples.popleft()

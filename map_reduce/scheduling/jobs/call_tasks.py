@@ -1,13 +1,13 @@
-"""Cuts the input of a stage with a concurrency into a few long tasks.
+"""Divides the input of a stage with a concurrency limit into a few long tasks.
 
-An attempt has fewer and fewer calls in flight towards its end. So the best is one task for each
-*lane*, that is, for each attempt that runs at a time. Stored parts are first joined into large
-splits, in the same way by every master. These are then divided by the slots that the cluster has.
+An attempt has fewer and fewer calls in flight as it nears its end, so the ideal is one task per
+concurrently running attempt (``lanes`` in the code). Stored parts are first joined into large
+splits, identically on every master. These splits are then divided among the cluster's slots.
 
-If the stage streams, its attempts hand over their results in pieces. A loop wants the first results
-first, so the first lane gets most of the calls (``call_quotas.py``). That is impossible if there
-are fewer than two calls for each lane, and on an engine. Then tasks take a few seconds, and each is
-cut when it begins.
+If the stage streams, its attempts deliver partial outputs. A loop needs the earliest results first,
+so the first attempt gets most of the concurrency (``call_quotas.py``). That is impossible on an
+engine, or with fewer than two concurrent calls per attempt. In these cases, each task is shortened
+to a few seconds of work when it starts.
 """
 
 from __future__ import annotations
@@ -20,32 +20,37 @@ from map_reduce.scheduling.jobs.states import TaskState
 from map_reduce.scheduling.jobs.tasks import MapTask
 
 JOINED_BYTES_MAX = 64 << 20
-"""Each attempt fetches its whole split."""
+"""Maximum size of a joined split. It is limited because each attempt fetches its whole split."""
 
 LANE_RECORDS_MIN = 32
-"""Fewer records are not worth another process."""
+"""Minimum number of records that justifies an additional worker process."""
 
 PIECES_SHARE = 0.75
-"""The part of the ledger's room that pieces can fill. Failures and preemption need the rest."""
+"""Fraction of the ledger's capacity that partial outputs can use.
+
+The remainder is reserved for tasks that are divided after a failure or preemption.
+"""
 
 STREAMED_CALLS_S = 4.0
-"""How long a short task should take."""
+"""Target duration of a short task whose results stream to a loop."""
 
 ROUNDS_MIN = 4
-"""The minimum number of rounds of concurrent calls in a task. With fewer, its end costs too
-much."""
+"""Minimum number of rounds of concurrent calls per task.
+
+With fewer rounds, the underused concurrency at the end of each task would cost too much.
+"""
 
 
 def can_prefer_first_lane(limits: CallLimits, lanes: int) -> bool:
-    """Whether one lane can have most of the calls, while each of the others has one."""
+    """Return whether one attempt can get most of the concurrency while the others get one call."""
     return limits.concurrency > 2 * (lanes - 1)
 
 
 def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | None) -> int:
-    """Return the number of records for the next task of a stage that a loop reads.
+    """Return the number of records for the next task of a stage that streams to a loop.
 
     Args:
-        record_s: the time of the last task, divided by its records; None before the first.
+        record_s: the last task's time per record, or None if no task has finished.
     """
     at_once = math.ceil(limits.concurrency / lanes)
     records: float = at_once
@@ -57,14 +62,14 @@ def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | Non
 
 
 def count_pieces(ledger: Ledger, task: MapTask) -> int:
-    """Return how many pieces an attempt can make: its part of the room in the ledger."""
+    """Return how many partial outputs an attempt can produce without overfilling the ledger."""
     records_left = sum(head.records or 0 for head in ledger.maps) - ledger.records
     share = ((task.end or 0) - task.first) / max(1, records_left)
     return int(PIECES_SHARE * ledger.room_for_parts(task) * min(1.0, share))
 
 
 def divide_among_lanes(ledger: Ledger, lanes: int) -> None:
-    """Divide the tasks that have not begun, so that each has about one lane's records."""
+    """Divide the pending tasks so that each has about ``1 / lanes`` of the stage's records."""
     if not (step := ledger.stage.records_at_a_time):
         return
     total = sum(task.records or 0 for task in ledger.maps)

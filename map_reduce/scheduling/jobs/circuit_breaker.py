@@ -1,8 +1,8 @@
-"""Ends a job whose calls all fail, so that it does not skip its whole input.
+"""Fails a job whose calls all fail, so that it does not skip its entire input.
 
-Each attempt reports its :class:`FailureStreak`, in heartbeats and with its output. The streak of
-the job is the sum of all failures since the latest success of any attempt. An attempt whose own
-streak is too long ends the job at once, without waiting for its next heartbeat.
+Each attempt reports its :class:`FailureStreak` in heartbeats and with its output. The job's streak
+is the total number of failures since the last success of any attempt. An attempt whose own streak
+is too long fails the job immediately, without waiting for its next heartbeat.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _NO_STREAK = FailureStreak()
 
 
 class CircuitBreaker:
-    """Counts the records in a row that have failed for good, over all attempts of a stage."""
+    """Counts consecutive permanently failed records across all attempts of a stage."""
 
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
@@ -26,7 +26,7 @@ class CircuitBreaker:
         self._since_s = self._latest_s = 0.0
 
     def note(self, attempt: AttemptId, streak: FailureStreak, now_s: float) -> None:
-        """Note an attempt's report, unless a later one is known."""
+        """Record an attempt's failure streak, unless the report is outdated."""
         known = self._running.get(attempt, _NO_STREAK)
         if (streak.successes, streak.failures) <= (known.successes, known.failures):
             return
@@ -43,7 +43,7 @@ class CircuitBreaker:
         )
 
     def forget(self, attempt: AttemptId) -> None:
-        """Note that an attempt has ended. Its failures still count."""
+        """Stop tracking a finished attempt. Its failures still count."""
         self._running.pop(attempt, None)
 
     def verdict(self) -> Failure | None:

@@ -1,25 +1,25 @@
-"""Batches the results of a job's tasks for the copy of its ledger in the ring.
+"""Batches task results for writing to the stored ledger, the ledger's copy in the ring.
 
-The first successful attempt of a task counts at once for this master. But nothing that other nodes
-can see may follow from it until the copy contains it: another master reads that, and could choose
-differently. So
+For the current master, a task's first successful attempt counts immediately. But nothing that other
+nodes can observe may depend on it until it is stored, because a new master reads only the stored
+ledger, and could choose a different attempt. Therefore:
 
-- a reduce task is given out only when the copy contains all map outputs that it reads, and the
-  cut that it is part of;
-- the output of a divided reduce task is written only after the cut that has shortened it;
-- a client that reads a stream gets only the parts that the copy contains;
-- calls under a ``calls_max`` are granted only when the job's record reserves them;
-- the end is announced only when it is in the job's record;
-- map tasks are given out without waiting, since they depend on no committed results.
+- a reduce task is assigned only after its input map outputs and the reduce task boundaries are
+  stored;
+- the output of a divided reduce task is written only after its new boundary;
+- a streaming client receives only parts that are stored;
+- with ``calls_max``, calls are granted only after they are reserved in the job's record;
+- the job's outcome is announced only after it is in the job's record;
+- map tasks are assigned without waiting, since they do not depend on committed results.
 
-One batch is written at a time while the next one collects. A batch is *due* when something waits
-for it, after ``GATHER_S``, or when it is large. So a short job writes once or twice in all, and a
-long phase now and then. If a master is lost before it writes a batch, the results are not lost: the
-nodes that made them report them to the next master.
+One batch is written at a time while the next one accumulates. A batch is *due* if something is
+waiting for it, after ``GATHER_S``, or when it is large. A short job therefore writes only once or
+twice, and a long phase writes periodically. If a master dies before writing a batch, the results
+survive: the nodes that produced them report them to the next master.
 
-The batch also contains what failed attempts have shown about a task, so that an input record that
-kills its worker does not do so again for each new master. Nothing waits for this part. If it is
-lost, or left out for lack of room, the next master finds it out again.
+A batch also contains the failure histories of tasks, so that an input record that crashes its
+worker does not do so again under each new master. Nothing waits for these histories. If they are
+lost, or omitted to save space, the next master rediscovers the failures.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ from map_reduce.scheduling.jobs.stored_state import (
 from map_reduce.scheduling.jobs.tasks import FinalTask, MapTask, Task
 
 GATHER_S = 0.5
-"""A batch is due when its oldest entry has waited this long."""
+"""Maximum time that an entry waits before its batch is due for writing."""
 
 GATHERED_MAX = 64
-"""A batch is also due when it has this many results."""
+"""Number of task results at which a batch is due for writing."""
 
 
 class CommitBatcher:
@@ -59,12 +59,12 @@ class CommitBatcher:
         self._failed_tasks: dict[Task, None] = {}
         self._cuts = False
         self._calls_reserved = 0
-        self._since_s = 0.0  # when the oldest of them was added
+        self._since_s = 0.0  # when the oldest unwritten entry was added
         self._number = 0
 
     @property
     def maps_written(self) -> bool:
-        """Whether every map output that counts, and the cut, are in the ledger."""
+        """Whether all committed map outputs and the reduce task boundaries have been stored."""
         batch = self.in_flight
         return not (
             self._maps or self._cuts or (batch and (batch.map_tasks or batch.cuts is not None))
@@ -72,7 +72,7 @@ class CommitBatcher:
 
     @property
     def waiting(self) -> int:
-        """How many tasks' outputs count but are in neither the ledger nor the batch under way."""
+        """The number of committed outputs that are neither stored nor being written."""
         return len(self._maps) + len(self._finals)
 
     def won(self, task: Task, now_s: float) -> None:
@@ -80,7 +80,7 @@ class CommitBatcher:
         (self._maps if isinstance(task, MapTask) else self._finals)[task] = None
 
     def failed(self, task: Task, now_s: float) -> None:
-        """Add a task with an attempt that failed through its own fault."""
+        """Add a task's failure history to the next batch, after one of its attempts failed."""
         self._note(now_s)
         self._failed_tasks[task] = None
 
@@ -89,19 +89,19 @@ class CommitBatcher:
             self._since_s = now_s
 
     def lost(self, task: MapTask) -> None:
-        """Remove a task whose output is lost. Its next win replaces its entry in the ledger."""
+        """Remove a task whose output was lost. Its next commit overwrites its stored entry."""
         self._maps.pop(task, None)
 
     def cut(self) -> None:
-        """Note that the reduce tasks have been cut."""
+        """Include the reduce task boundaries in the next batch, because they have changed."""
         self._cuts = True
 
     def reserve(self, calls: int) -> None:
-        """Raise the number of calls that the job's record reserves."""
+        """Include a larger call reservation in the next batch."""
         self._calls_reserved = calls
 
     def ended(self) -> None:
-        """Drop everything: after the job's end nothing else has to be written."""
+        """Discard all unwritten entries, since a finished job only has to write its outcome."""
         self._clear()
 
     def _clear(self) -> None:
@@ -112,7 +112,7 @@ class CommitBatcher:
         self._calls_reserved = 0
 
     def is_due(self, ledger: Ledger, ending: JobEnd | None, now_s: float) -> bool:
-        """Whether to write a batch, or the end, now."""
+        """Return whether a batch or the job's outcome should be written now."""
         if self.in_flight is not None:
             return False
         if ending is not None or self._calls_reserved:
@@ -124,12 +124,13 @@ class CommitBatcher:
         return waited_for or self.waiting >= GATHERED_MAX or now_s - self._since_s >= GATHER_S
 
     def batch(self, ledger: Ledger, ending: JobEnd | None = None) -> Commit:
-        """Start to write everything collected, or the end."""
+        """Build a Commit from the collected entries or the job's outcome, and mark it in flight."""
         self._number += 1
         shards: list[tuple[str, Shard]] = []
         size = maps_per_shard(ledger.partitions)
-        # Shards are written before the cut. A master that found only them would take the output of
-        # a divided task for that of all its former partitions.
+        # Shards are written before the boundaries. A new master that found only the shards would
+        # assume that a divided task's output covers all of its former partitions, so defer reduce
+        # results to the next batch.
         later: tuple[dict[Task, None], dict[Task, None]] = {}, {}
         if self._cuts and self._finals:
             later = self._finals, self._failed_tasks
@@ -168,7 +169,7 @@ class CommitBatcher:
         return self.in_flight
 
     def written(self, number: int) -> Commit | None:
-        """The written batch, or None if it is not the one being written."""
+        """Mark the in-flight batch as written and return it. Return None for any other number."""
         if self.in_flight is None or self.in_flight.number != number:
             return None
         batch = self.in_flight

@@ -1,9 +1,11 @@
-"""Defines the scheduler's decisions, as values that the master carries out in order.
+"""Defines the effects that a job's scheduler returns, and that the master executes in order.
 
-A Start is answered by AttemptTaken or AttemptRefused, and can fail. If a Stop is lost, that only
-costs a slot some time. A Commit must be written, however long that takes, and is answered by
-Committed; only one is under way at a time. Exactly one Finish follows after the Commit
-with the job's end is written, and after it only Stops.
+- Start can fail. Its response is AttemptTaken or AttemptRefused.
+- Stop is best effort. Losing it only wastes some of a slot's time.
+- Commit must be written, however long that takes. Its response is Committed, and only one Commit
+  is in flight at a time.
+- Finish is emitted exactly once, after the Commit with the job's outcome has been written. Only
+  Stop effects can follow it.
 """
 
 from __future__ import annotations
@@ -16,8 +18,11 @@ from map_reduce.scheduling.jobs.stored_state import JobEnd, Shard, StageEnd
 
 
 class Start(msgspec.Struct, frozen=True):
-    """Start an attempt on the node. ``careful``: an earlier attempt ended badly, so the worker
-    notes each input record. ``skipping``: which bad ones can be skipped."""
+    """Effect that starts an attempt on a node.
+
+    ``careful`` is set if an earlier attempt failed, and makes the worker trace each input record.
+    ``skipping`` specifies which bad records the attempt can skip.
+    """
 
     node: Member
     attempt: AttemptId
@@ -27,21 +32,21 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """Stop an attempt that is no longer needed. Never one whose output counts."""
+    """Effect that stops an unneeded attempt. It never targets a task's winning attempt."""
 
     node: Member
     attempt: AttemptId
 
 
 class Withdraw(msgspec.Struct, frozen=True):
-    """Stop an attempt only if it has not begun. If so, the answer is AttemptWithdrawn."""
+    """Effect that cancels an attempt if it is still queued. AttemptWithdrawn confirms success."""
 
     node: Member
     attempt: AttemptId
 
 
 class Allow(msgspec.Struct, frozen=True):
-    """Change or renew an attempt's share of the limits for calls. If it is lost, it is repeated."""
+    """Effect that changes or renews an attempt's call quota. It is resent if it gets lost."""
 
     node: Member
     attempt: AttemptId
@@ -49,19 +54,19 @@ class Allow(msgspec.Struct, frozen=True):
 
 
 class Share(msgspec.Struct, frozen=True):
-    """Tell an attempt that slots have become idle. If it is lost, that only costs time."""
+    """Effect that notifies an attempt of idle slots. Losing the message only costs time."""
 
     node: Member
     attempt: AttemptId
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """Write this to the ledger, before anything that follows from it.
+    """Effect that writes a batch to the stored ledger, before anything that depends on the batch.
 
-    Each shard replaces the one that the ledger had under its label. ``cuts`` and ``ending`` go to
-    the job's own record if they are not None. ``map_tasks`` are the map tasks that are new in the
-    shards. The master replaces an ``ending`` by a ``stage_end`` if more stages follow.
-    ``calls_reserved`` also goes to the job's record, unless it is 0.
+    Each shard replaces the stored shard with the same label. ``cuts`` (the reduce task boundaries)
+    and ``ending`` (the outcome) are written to the job's own record unless they are None, and so is
+    ``calls_reserved`` unless it is 0. ``map_tasks`` lists the newly committed map tasks in the
+    shards. If more stages follow, the master replaces ``ending`` with ``stage_end``.
     """
 
     number: int
@@ -74,7 +79,7 @@ class Commit(msgspec.Struct, frozen=True):
 
 
 class Finish(msgspec.Struct, frozen=True):
-    """The job has ended, and its record says so."""
+    """Effect that announces a job's outcome, once it is stored in the job's record."""
 
     ending: JobEnd
 

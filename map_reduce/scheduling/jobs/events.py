@@ -1,7 +1,7 @@
-"""Defines the events that go into a job's scheduler.
+"""Defines the events that a job's scheduler consumes.
 
-Events are plain values without times. A node's report about an attempt is an event as it comes: a
-message.
+Events are plain values without timestamps. The messages in which nodes report on their attempts
+serve as events without conversion.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from map_reduce.scheduling.jobs.stored_state import FailureHistory, FinalWin, Ma
 
 
 class NodeSlots(msgspec.Struct, frozen=True):
-    """A node that can be given tasks, and how many it runs at once (0: none for now)."""
+    """A node and the number of tasks that it can run concurrently, which can currently be 0."""
 
     member: Member
     slots: int
     gpus: int = 0
 
     def for_job(self, rules: TaskRules) -> NodeSlots:
-        """The node with only the slots that a job with these rules can use."""
+        """Return a copy that counts only the slots that a job with these rules can use."""
         slots = min(self.slots, rules.workers_per_node or self.slots)
         if rules.gpus_per_worker:
             slots = min(slots, self.gpus // rules.gpus_per_worker)
@@ -42,13 +42,13 @@ class NodeSlots(msgspec.Struct, frozen=True):
 
 
 class NodesKnown(msgspec.Struct, frozen=True):
-    """The whole list of usable nodes. A node that is missing since the last list is lost."""
+    """The complete list of usable nodes. Any node that has dropped off the list counts as lost."""
 
     nodes: tuple[NodeSlots, ...]
 
 
 class LedgerContents(NamedTuple):
-    """The contents of a job's ledger."""
+    """A job's ledger, as read from its stored records."""
 
     cuts: tuple[int, ...] | None
     maps: tuple[MapWin, ...]
@@ -59,8 +59,10 @@ class LedgerContents(NamedTuple):
 
 
 class TakenOver(msgspec.Struct, frozen=True):
-    """The first event of a job that had another master: the contents of its ledger, the answers of
-    the nodes, and the usable nodes."""
+    """The first event after a master takes over a job.
+
+    It carries the usable nodes, the stored ledger, and each node's response to the takeover.
+    """
 
     nodes: tuple[NodeSlots, ...]
     written: LedgerContents
@@ -68,7 +70,7 @@ class TakenOver(msgspec.Struct, frozen=True):
 
 
 class WorkRestored(msgspec.Struct, frozen=True):
-    """A node has told what it has of a stage from before its start."""
+    """Event that reports the work for a stage that a restarted node has recovered from disk."""
 
     node: Member
     stage: int
@@ -76,15 +78,15 @@ class WorkRestored(msgspec.Struct, frozen=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """The batch with this number is in the ledger."""
+    """Event that confirms that the commit batch with this number has been stored."""
 
     number: int
 
 
 class AttemptTaken(msgspec.Struct, frozen=True):
-    """The node accepted a Start: the attempt runs, or waits in the node's queue.
+    """Event that confirms that a node accepted an attempt, which is now running or queued there.
 
-    ``behind_others``: attempts of other jobs have all its slots.
+    ``behind_others`` is set if other jobs occupy all of the node's slots.
     """
 
     attempt: AttemptId
@@ -93,10 +95,10 @@ class AttemptTaken(msgspec.Struct, frozen=True):
 
 
 class AttemptRefused(msgspec.Struct, frozen=True):
-    """The node refused a Start, or did not answer.
+    """Event that reports that a node rejected an attempt, or did not respond.
 
-    ``busy``: it has no room now. Otherwise it refused or could not be reached, and the attempt may
-    even have started. ``reason`` is a sentence for users.
+    ``busy`` is set if the node merely has no free capacity. Otherwise it rejected the attempt or
+    was unreachable, and the attempt may even have started. ``reason`` is a user-facing message.
     """
 
     attempt: AttemptId
@@ -106,18 +108,18 @@ class AttemptRefused(msgspec.Struct, frozen=True):
 
 
 class AttemptWithdrawn(msgspec.Struct, frozen=True):
-    """The node has followed a Withdraw: the attempt has not begun, and never will."""
+    """Event that confirms a Withdraw: the attempt has not started, and never will."""
 
     attempt: AttemptId
     node: Member
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """Time has passed. Needed at least every quarter of ``node_silence_s_max``."""
+    """Timer event. It must be delivered at least every ``node_silence_s_max / 4`` seconds."""
 
 
 class Cancel(msgspec.Struct, frozen=True):
-    """A client wants the job to end. ``reason`` is a sentence for users."""
+    """A client's request to cancel the job. ``reason`` is a user-facing message."""
 
     reason: str
 

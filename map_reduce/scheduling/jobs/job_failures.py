@@ -26,11 +26,11 @@ from map_reduce.util.plurals import format_count
 CANCELLED = "the job was cancelled"
 
 NAMED_MAX = 8
-"""How many nodes a message names before it only counts the rest."""
+"""Maximum number of nodes to list by name in an error message."""
 
 
 def gave_up(task: Task, last: Failure) -> Failure:
-    """The task's last failure, with how often and where it was tried."""
+    """Return a task's last failure, extended with a list of its failed attempts."""
     if len(task.endings) == 1:
         return last
     tries = ", ".join(
@@ -45,7 +45,7 @@ def gave_up(task: Task, last: Failure) -> Failure:
 
 
 def repeated(task: Task, last: Failure) -> Failure:
-    """The failure of a task that failed twice in the same way."""
+    """Return the failure for a task that failed twice in the same way."""
     tries = " and ".join(
         f"attempt {ending.attempt.number + 1} on {ending.node}" for ending in task.endings
     )
@@ -55,7 +55,7 @@ def repeated(task: Task, last: Failure) -> Failure:
 
 
 def with_unfit_nodes(task: Task, last: Failure) -> Failure:
-    """Add the nodes on which the task has failed for a local reason, if there are several."""
+    """Append the nodes on which a task had node-specific errors, if there are several."""
     if len(task.unfit) < 2:
         return last
     names = _named_nodes(sorted(node.address for node in task.unfit))
@@ -70,13 +70,13 @@ def _named_nodes(addresses: Sequence[Address]) -> str:
 
 
 def too_many_bad(excess: str, skipped: Sequence[BadRecord]) -> Failure:
-    """The failure of a job that skipped more input records or keys than it allows."""
+    """Return the failure for a job that exceeded its limit on skipped records or keys."""
     message = f"{excess} skipped (on_bad_record). The first ones:{format_bad_records(skipped)}"
     return Failure(BadRecordsError.__name__, message)
 
 
 def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
-    """An attempt skipped too much; add what other tasks have skipped."""
+    """If an attempt exceeded the skip limit, append an example of what other tasks skipped."""
     if last.kind != BadRecordsError.__name__ or not skipped:
         return last
     example = format_bad_records(skipped[:1], has_frames=False)
@@ -85,10 +85,10 @@ def with_earlier_skips(last: Failure, skipped: Sequence[BadRecord]) -> Failure:
 
 
 def with_separated_items(last: Failure, separated: int) -> Failure:
-    """If a job has skipped too much, add that earlier tasks have kept items of their bad records.
+    """If a job exceeded the skip limit, append a hint that earlier steps kept items of bad records.
 
     Args:
-        separated: the number of bad items that these tasks have skipped alone.
+        separated: the number of bad items that earlier tasks skipped individually.
     """
     if last.kind != BadRecordsError.__name__ or not separated:
         return last
@@ -115,7 +115,7 @@ def _advise_on_nodes(reason: str) -> str:
 
 
 def with_needed_room(last: Failure, needed_bytes: float, nodes: int) -> Failure:
-    """If full disks have ended a job, add how much room it needs, if that is known."""
+    """If a job failed because of full disks, append the space that it needs, if known."""
     if not (needed_bytes and nodes and mentions_full_disk(last.message)):
         return last
     return replace(
@@ -162,7 +162,7 @@ def gpus_did_not_return(gpus: int, seconds: float) -> Failure:
 
 
 def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -> Failure:
-    """The failure of a job whose tasks no node has accepted for ``seconds``."""
+    """Return the failure for a job whose tasks no node has accepted for ``seconds``."""
     last = ""
     if last_refusal is not None:
         node, reason = last_refusal
@@ -174,7 +174,7 @@ def all_nodes_refused(seconds: float, last_refusal: tuple[Member, str] | None) -
 
 
 def no_reader(seconds: float, path: str, readers: Sequence[Address]) -> Failure:
-    """The failure if no node that sees the file ``path`` has been in the ring for ``seconds``."""
+    """Return the failure for a job that had no node with access to ``path`` for ``seconds``."""
     names = _named_nodes(readers)
     return Failure(
         InputMissingError.__name__,
@@ -201,7 +201,10 @@ def too_many_counters(what: str) -> Failure:
 
 
 SCRIPT_ABSENT = Failure(JobCancelledError.__name__, "its script has ended or lost its connection")
-"""The end of a loop, unless its script returns. Histories recognise it by these words."""
+"""The provisional failure of a loop whose script has disappeared, until the script returns.
+
+The job history recognises this failure by its exact message.
+"""
 
 
 def cancelled(reason: str) -> Failure:

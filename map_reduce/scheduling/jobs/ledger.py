@@ -1,7 +1,8 @@
-"""Keeps the state of a job's tasks in the master's memory.
+"""Holds the state of a job's tasks in the master's memory.
 
-The ledger decides nothing: the scheduler decides, and the ledger keeps the counts that make its
-questions cheap. A copy in the ring (``commits.py``) lets another master continue (``recovery.py``).
+The ledger makes no decisions. It maintains the counters that let the scheduler query it cheaply.
+A copy is stored in the ring (``commits.py``), so that another master can resume the job
+(``recovery.py``).
 """
 
 from __future__ import annotations
@@ -68,38 +69,44 @@ from map_reduce.scheduling.jobs.tasks import (
 )
 
 SIZE_BYTES = 6
-"""The approximate size of a partition's sizes in a record, before and after compression."""
+"""Approximate bytes needed to encode one partition's compressed and uncompressed sizes."""
 
 
 class Ledger:
-    """The state of one job's tasks. Empty until :meth:`cut`. Attributes are for reading."""
+    """The state of one job's tasks. Empty until :meth:`cut` is called. Attributes are read-only."""
 
     def __init__(self, stage: StageTasks = NO_STAGE, epoch: int = 1) -> None:
         self.stage = stage
         self.attempt_counts = AttemptCounts(epoch)
         self.partitions = 0
-        self.bounds = b""  # the key ranges that are the partitions, for workers
+        # The partitions' key ranges, which only workers interpret.
+        self.bounds = b""
         self.maps: list[MapTask] = []  # the first task of each split; see map_tasks()
         self.maps_total = 0
         self.finals: list[FinalTask] = []  # the tasks whose outputs form the result
         self.maps_missing = 0  # map tasks that are not committed
         self.finals_missing = 0
         self.reduce_planned = False
-        self.reduces_per_slot = 0  # the minimum number of reduce tasks per slot; 0: no minimum
-        self.replaced = 0  # reduce tasks that have no partitions any more
-        self.cuts: tuple[int, ...] = ()  # the ends of the reduce tasks' ranges, by task number
-        self._wide_cuts: tuple[int, ...] = ()  # where long reduce tasks are divided, in order
-        self.partition_bytes: list[int] = []  # in all map outputs that count
-        self.tally = JobTally(stage.earlier)  # of all attempts that count
-        self.records = 0  # input records mapped by attempts that count
-        self.keys = 0  # keys reduced by attempts that count
+        # Minimum number of reduce tasks per slot, or 0 for no minimum.
+        self.reduces_per_slot = 0
+        # Number of reduce tasks that lost their partitions in a repartitioning.
+        self.replaced = 0
+        # The end of each reduce task's partition range, by task index.
+        self.cuts: tuple[int, ...] = ()
+        # Sorted partition boundaries at which long reduce tasks are divided.
+        self._wide_cuts: tuple[int, ...] = ()
+        self.partition_bytes: list[int] = []  # summed over all committed map outputs
+        self.tally = JobTally(stage.earlier)  # summed over all committed attempts
+        self.records = 0  # input records mapped by committed attempts
+        self.keys = 0  # keys reduced by committed attempts
         self.splits: tuple[Split, ...] = ()
         self._cache: StageCache | None = None
-        self._parts: dict[tuple[int, int], MapTask] = {}  # tasks that begin inside a split
+        # (split, first record) -> task, for the tasks that start in the middle of a split.
+        self._parts: dict[tuple[int, int], MapTask] = {}
         self._parts_in_shard: Counter[int] = Counter()
 
     def cut(self, spec: JobSpec) -> None:
-        """Create the first tasks of a job: one for each split."""
+        """Create the job's initial map tasks, one per split."""
         self.bounds = spec.bounds
         self.partitions = spec.partitions
         self._input_ends = spec.input_ends
@@ -119,7 +126,7 @@ class Ledger:
         self.maps_missing = self.maps_total = len(spec.splits)
 
     def map_tasks(self, first: int = 0, last: int | None = None) -> Iterable[MapTask]:
-        """The tasks of the splits first … last - 1, in input order."""
+        """Return the map tasks of the splits in ``range(first, last)``, in input order."""
         heads = self.maps if last is None and not first else self.maps[first:last]
         return _with_parts(heads) if self.is_divided else heads
 
@@ -130,13 +137,16 @@ class Ledger:
 
     @property
     def is_single(self) -> bool:
-        """Whether one map task has the whole input, and also reduces."""
+        """Whether a single task maps the entire input and also reduces it."""
         must_shuffle = self.reduces_per_slot or self.reduce_planned or self.stage.number
         return self.maps_total == 1 and not must_shuffle and self._cache is None
 
     def room_for_parts(self, task: MapTask, *, with_samples: bool = True) -> int:
-        """How many more tasks a map task's input records can be divided into. The sizes of all
-        their partitions must fit in memory, and their wins in one shard of the ring's ledger."""
+        """Return how many additional tasks can be split off from a map task.
+
+        The partition sizes of all tasks must fit in memory, and the entries of the new tasks must
+        fit in one shard of the stored ledger.
+        """
         counters = sum(10 + len(name) for name in self.tally.counters)
         win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters + self.tally.step_bytes_max
         if self.stage.is_map_only:
@@ -149,8 +159,7 @@ class Ledger:
         return task.index // maps_per_shard(self.partitions)
 
     def part(self, task: MapTask, at: int, kept_bytes: int) -> MapTask:
-        """Cut a map task that is not committed before input record ``at`` of its split. Returns the
-        new task for the rest."""
+        """Divide an uncommitted map task before record ``at``, and return the new second task."""
         rest = task.divide(at, kept_bytes)
         self._parts[rest.index, rest.first] = rest
         self._parts_in_shard[self._shard_of(task)] += 1
@@ -159,8 +168,11 @@ class Ledger:
         return rest
 
     def part_of(self, split: int, first: int, last: int | None) -> MapTask | None:
-        """The task for exactly these input records of a split, cut from a larger one if necessary.
-        None if they are in several tasks, or in a task that has begun or is done."""
+        """Return the task for exactly this range of a split, dividing a larger task if necessary.
+
+        Return None if the range spans several tasks, or lies inside a task that is running or has
+        been committed.
+        """
         if not 0 <= split < len(self.maps):
             return None
         task: MapTask | None = self.maps[split]
@@ -177,13 +189,13 @@ class Ledger:
         return task
 
     def plan_reduce(self, slots: int) -> None:
-        """Create the reduce tasks from the measured map outputs; none if there are no pairs."""
+        """Create reduce tasks based on the map output sizes. Create none if there are no pairs."""
         self.plan_wide_cuts(slots)
         per_slot = 0 if self.stage.begins_small else self.reduces_per_slot
         self.cut_reduce(self._choose_cuts(slots, per_slot))
 
     def plan_wide_cuts(self, slots: int) -> None:
-        """Choose the reduce tasks that a job which begins small gets if its keys prove slow."""
+        """Precompute finer reduce task boundaries, in case a small job's keys prove slow."""
         if self.stage.begins_small and self.reduces_per_slot and slots > 1:
             self._wide_cuts = self._choose_cuts(slots, self.reduces_per_slot)
 
@@ -197,8 +209,11 @@ class Ledger:
         return cuts[bisect_right(cuts, first) : bisect_right(cuts, last - 1)]
 
     def divide_reduce(self, task: ReduceTask, at: int) -> list[ReduceTask]:
-        """Let a task that is not committed end before partition ``at``. Returns the new tasks for
-        the rest, largest first. They get new numbers, so that all other tasks keep theirs."""
+        """Truncate an uncommitted reduce task before partition ``at``.
+
+        Return new tasks for the remaining partitions, largest first. They get new indices, so that
+        no existing task is renumbered.
+        """
         ends = (*self._wide_cuts_between(at, task.last), task.last)
         rest = [
             ReduceTask(index, first=first, last=last)
@@ -211,7 +226,7 @@ class Ledger:
         return sorted(rest, key=self.size_bytes, reverse=True)
 
     def cut_reduce(self, cuts: tuple[int, ...]) -> None:
-        """Create the reduce tasks whose partitions end here. Each starts at the next lower cut."""
+        """Create one reduce task per boundary. Each task starts at the next lower boundary."""
         self.cuts = cuts
         starts = {last: first for first, last in pairwise((0, *sorted(cuts)))}
         self.finals = [
@@ -224,11 +239,11 @@ class Ledger:
         self.reduce_planned = True
 
     def repartition_reduces(self, slots: int) -> bool:
-        """Divide the partitions among more reduce tasks, so that slow keys use all slots.
+        """Redistribute the partitions over more reduce tasks, so that slow keys use all slots.
 
-        Returns False if that gives no more tasks, or if one has ended or failed. The old tasks keep
-        their numbers and lose their partitions, so that no attempt can be taken for one at a new
-        task, even by another master.
+        Return False if this would not add tasks, or if a reduce task has already finished or
+        failed. The old tasks lose their partitions but keep their indices, so that even another
+        master cannot mistake an old attempt for an attempt at a new task.
         """
         tasks = self.finals[self.replaced :]
         if self.maps_missing or any(task.winner or task.endings for task in tasks):
@@ -240,7 +255,7 @@ class Ledger:
         return True
 
     def finals_in_order(self) -> list[FinalTask]:
-        """The tasks that form the result, in the order in which to start them: largest first."""
+        """Return the tasks that produce the result, in scheduling order: largest first."""
         sizes = self.partition_bytes
 
         def size(task: FinalTask) -> int:
@@ -249,7 +264,7 @@ class Ledger:
         return sorted(self.finals, key=size, reverse=True)
 
     def work(self, task: Task, patience_s: float = math.inf) -> Work:
-        """The work of an attempt at the task, as of now. ``patience_s``: see WholeWork."""
+        """Describe the work for a new attempt at a task. See WholeWork for ``patience_s``."""
         if isinstance(task, ReduceTask):
             sources = self._sources(task.first, task.last)
             work = ReduceWork.of(task.first, task.last, self.partitions, sources)
@@ -260,7 +275,8 @@ class Ledger:
         if self.is_single:
             return WholeWork(split, patience_s, self.partitions, input_)
         part = task.first, task.last, patience_s, task.settled
-        feed = input_ if self.stage.input_ends else 0  # a job's inputs are one feed of the cache
+        # The cache treats all inputs of a plain job as a single feed.
+        feed = input_ if self.stage.input_ends else 0
         cache = None if self._cache is None else self._cache.work(task, feed)
         return MapWork(split, self.partitions, self.bounds, *part, input_, cache)
 
@@ -271,7 +287,7 @@ class Ledger:
                 yield source
 
     def final_tally(self, parts: Sequence[OutputPart] | None) -> Tally:
-        """The tally at the end of the stage, whose output is ``parts``; None if it has failed."""
+        """Return the stage's final tally. ``parts`` is its output, or None if the stage failed."""
         tally = self.tally.final()
         earlier = self.stage.earlier
         records_skipped = tally.records_skipped - earlier.records_skipped
@@ -294,13 +310,13 @@ class Ledger:
         return replace(tally, total_loss="items") if records_skipped else tally
 
     def size_bytes(self, task: Task) -> int:
-        """How many bytes an attempt at the task reads."""
+        """Return the size of a task's input."""
         if isinstance(task, ReduceTask):
             return sum(self.partition_bytes[task.first : task.last])
         return task.size_bytes if isinstance(task, MapTask) else 0
 
     def fits(self, task: Task, outcome: Outcome) -> bool:
-        """Whether an attempt at the task can have this outcome."""
+        """Return whether an outcome has the right type and shape for a task."""
         if isinstance(task, MapTask) and isinstance(outcome, MapOutput):
             if (outcome.kept is not None) != self.stage.is_map_only:
                 return False
@@ -313,9 +329,9 @@ class Ledger:
     def commit(
         self, task: Task, winner: AttemptId, node: Member, output: MapOutput | ReduceOutput
     ) -> Task:
-        """Make this attempt's output count. ``output`` fits the task.
+        """Commit an attempt's output, which must have been validated with :meth:`fits`.
 
-        Returns the task, or the one that replaces it if a map task has also reduced.
+        Return the task, or the task that replaces it if a map task has also reduced.
         """
         if isinstance(task, MapTask) and isinstance(output, ReduceOutput):
             task = self._promote_to_whole(task)
@@ -375,7 +391,7 @@ class Ledger:
         return output
 
     def needs(self, task: MapTask) -> bool:
-        """Whether an uncommitted reduce task needs bytes of this committed output."""
+        """Return whether an uncommitted reduce task still needs this map task's output."""
         output = task.output
         assert output is not None
         if not self.reduce_planned:
@@ -388,13 +404,13 @@ class Ledger:
         )
 
     def task_of(self, attempt: AttemptId) -> Task | None:
-        """The task of this attempt, or None if there is none."""
+        """Return the task that an attempt belongs to, or None if it is unknown."""
         if attempt.stage != self.stage.number:
             return None
         return self.task_at(attempt.phase, attempt.task, attempt.first)
 
     def task_at(self, phase: str, index: int, first: int = 0) -> Task | None:
-        """The task with this number. ``first``: the first input record of a map task."""
+        """Look up a task by phase and index. ``first`` is a map task's first input record."""
         if first and phase == MapTask.phase:
             return self._parts.get((index, first))
         tasks = self.maps if self.maps and phase == MapTask.phase else self.finals
@@ -404,14 +420,17 @@ class Ledger:
         return task if task.phase == phase else None
 
     def is_winner(self, attempt: AttemptId) -> bool:
-        """Whether the attempt has ended with an output that counts, as far as the ledger can tell.
-        An attempt that has won with a piece can still run."""
+        """Return whether an attempt is known to have finished with a committed output.
+
+        This is always False in a stage with partial outputs, where a winning attempt can still be
+        running.
+        """
         task = self.task_of(attempt)
         return task is not None and task.winner == attempt and not self.stage.can_have_pieces
 
     def parts(self) -> tuple[OutputPart, ...]:
-        """The parts of the result, in order."""
-        # The client joins the small files of one split.
+        """Return the parts of the result, in order."""
+        # Include the spans, so that the client can join the small files that belong to one split.
         has_divided_files = self.is_divided and any(kept.part.form for kept in self._kept())
         if self.stage.streams or has_divided_files:
             return tuple(part_with_span(task) for task in self.map_tasks() if task.output)
@@ -421,7 +440,7 @@ class Ledger:
         return tuple(task.part for task in tasks if task.part is not None)
 
     def samples(self) -> tuple[OutputPart, ...]:
-        """The samples of the keys in these parts, if the map tasks have taken any."""
+        """Return the key samples of the output parts, if the map tasks collected any."""
         return tuple(kept.sample for kept in self._kept() if kept.sample is not None)
 
     def _kept(self) -> list[KeptOutput]:
@@ -429,7 +448,7 @@ class Ledger:
 
 
 def part_with_span(task: MapTask) -> OutputPart:
-    """Return the part of a committed task, with the place of its records in the input."""
+    """Return a committed task's output part, annotated with the input range that it covers."""
     assert task.output is not None
     assert task.output.kept is not None
     end = 0 if task.following is None else task.following.first
@@ -438,7 +457,7 @@ def part_with_span(task: MapTask) -> OutputPart:
 
 
 def _with_parts(heads: Iterable[MapTask]) -> Iterator[MapTask]:
-    """The first tasks of splits, each followed by the other tasks of its split."""
+    """Yield each split's first task, followed by the other tasks of that split."""
     for head in heads:
         task: MapTask | None = head
         while task is not None:

@@ -1,12 +1,12 @@
-"""Counts the attempts and map outputs that a job loses without its own fault.
+"""Tracks the attempts and map outputs that a job loses for external reasons.
 
-An output is lost with its node, or when a reduce attempt could not fetch or use it. A single
-failure does not show which end of a fetch is at fault. So the output is given up, and from the
-second time on the reduce task also goes to another node. If outputs of a node cannot be fetched
-repeatedly, all of its outputs are given up, or else each would cost a reduce attempt.
+A map output is lost if its node is lost, or if a reduce attempt cannot fetch or use it. A single
+failed fetch does not reveal which side is broken, so the output is abandoned, and from the second
+failure on, the reduce task also moves to another node. If fetches from a node fail repeatedly, all
+of its outputs are abandoned, since each would otherwise cost a reduce attempt.
 
-A lost output counts again if a restarted node has it on its disk before its task is committed anew.
-Each node offers an output only once, since a reduce attempt may have found it useless.
+A lost output is reused if a restarted node finds it on disk before its task is committed again.
+Each node can offer an output only once, since a reduce attempt may have found it unusable.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from map_reduce.scheduling.jobs.states import TaskState, TaskStep
 from map_reduce.scheduling.jobs.tasks import Attempt, MapTask, NodeState, Task
 
 FETCHES_FAILED_MAX = 3
-"""After this many failed fetches from one node, all of its outputs are given up."""
+"""Number of failed fetches from a node after which all of its outputs count as lost."""
 
 
 class LossTracker:
-    """Notes the losses of one job. The scheduler decides what follows for the tasks.
+    """Tracks a job's lost attempts and outputs. The scheduler decides how to requeue the tasks.
 
     Args:
-        losses_max: how often a task can be lost.
+        losses_max: how many times a task can be lost before the job fails.
     """
 
     def __init__(
@@ -49,12 +49,12 @@ class LossTracker:
         self._losses_max = losses_max
 
     def count(self, task: Task, why: str) -> Failure | None:
-        """Count one more loss of the task. Returns the job's failure if that is too many."""
+        """Count a loss against a task. Return the job's failure if it exceeds the limit."""
         task.losses += 1
         return lost_too_often(task, why) if task.losses > self._losses_max else None
 
     def note_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
-        """Note that a reduce attempt could not use these sources. Returns the reason as text."""
+        """Record that a reduce attempt could not use these sources, and return a description."""
         task = attempt.task
         at = attempt.node.member
         if task.losses:
@@ -65,8 +65,10 @@ class LossTracker:
         return f"{at} could not fetch or use {first.name} from {first.node}{others}"
 
     def unusable(self, sources: Iterable[Source]) -> Iterator[tuple[NodeState, list[MapTask]]]:
-        """Yield the nodes of outputs that could not be fetched or used, each with the tasks whose
-        outputs there are given up. Outputs that have been given up since do not count."""
+        """Yield each node with unusable sources, and the tasks whose outputs on it count as lost.
+
+        Sources that have already been abandoned are ignored.
+        """
         named: dict[Address, set[str]] = {}
         for source in sources:
             named.setdefault(source.node, set()).add(source.name)
@@ -82,8 +84,7 @@ class LossTracker:
             yield holder, lost
 
     def give_up(self, node: NodeState, tasks: Iterable[MapTask]) -> Iterator[MapTask]:
-        """Give up outputs that are lost. Yields the tasks to run again: those that an unfinished
-        reduce task still needs."""
+        """Mark outputs as lost if a reduce task still needs them, and yield the tasks to rerun."""
         for task in tasks:
             if self._ledger.needs(task):
                 output = self._ledger.lose_output(task)
@@ -95,7 +96,7 @@ class LossTracker:
                 yield task
 
     def found_again(self) -> list[tuple[MapTask, NodeState]]:
-        """Return the tasks whose lost outputs a node has, each with that node."""
+        """Return a (task, node) pair for each lost output that a restarted node has recovered."""
         holders = {
             name: node for node in self._nodes for name, is_new in node.restored.items() if is_new
         }
@@ -106,7 +107,7 @@ class LossTracker:
         ]
 
     def reclaim(self, task: MapTask, node: NodeState, now_s: float) -> None:
-        """Let a task's lost output count again, on this node. The task has no attempts."""
+        """Recommit a task's lost output on this node. The task must have no attempts in flight."""
         assert task.lost is not None
         winner, lost, tally = task.lost
         if task.state is TaskState.PENDING:

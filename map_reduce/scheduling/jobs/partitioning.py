@@ -1,15 +1,15 @@
 """Decides how a job's map output is divided among reduce tasks.
 
-The number of partitions is fixed before the first map task starts, when the distribution of the
-keys is unknown. So there are many small partitions. Reduce tasks are cut when all map output is
-measured. Each gets neighbouring partitions, so its share of a map output is one range of bytes. The
-cuts are placed so that the tasks are about equally large, however skewed the keys are.
+The number of partitions is fixed before the first map task starts, when the key distribution is
+still unknown, so there are many small partitions. Reduce tasks are created once the sizes of all
+map outputs are known. Each task gets adjacent partitions, so it reads a single byte range from each
+map output. The boundaries are chosen to balance the tasks' sizes, however skewed the keys are.
 
-    partitions   |▁|▁|▃|▁|█████|▁|▁|▂|▂|▁|▁|▁|       bytes measured
-    reduce tasks |   0   |  1  |   2   |   3   |      contiguous, evened out
+    partitions   |▁|▁|▃|▁|█████|▁|▁|▂|▂|▁|▁|▁|       measured sizes
+    reduce tasks |   0   |  1  |   2   |   3   |      contiguous and balanced
 
-A single large partition cannot be cut: it gets its own task, and the others share the remaining
-tasks.
+A single large partition cannot be split. It gets its own task, and the other partitions share the
+remaining tasks.
 """
 
 from __future__ import annotations
@@ -22,66 +22,79 @@ PARTITIONS_PER_SLOT = 8
 
 
 PARTITION_INPUT_BYTES = 16 << 20
-"""At least one partition for this much input."""
+"""Target maximum amount of job input per partition."""
 
 
 STORED_PARTITION_BYTES = 4 << 20
-"""The same for the stored items of a join or a sort. All of them reach the reduce tasks, where they
-take about ten times as much memory."""
+"""Target maximum input per partition for the stored items of a join or sort.
+
+All of these items are passed to the reduce tasks, where they take about ten times as much memory.
+"""
 
 
 PARTITIONS_MAX = 4096
 
 
 CELLS_MAX = 1 << 24
-"""The limit of splits x partitions. The scheduler keeps 8 bytes for each; 16 with compression."""
+"""Maximum product of the number of splits and the number of partitions.
+
+The scheduler stores 8 bytes per combination, or 16 with compression.
+"""
 
 
 SPLITS_USUAL_MAX = CELLS_MAX // PARTITIONS_MAX
-"""More splits would leave room for fewer partitions, so large inputs get larger splits instead."""
+"""Preferred maximum number of splits. Larger inputs get larger splits instead.
+
+More splits would reduce the number of partitions that ``CELLS_MAX`` allows.
+"""
 
 
 DIVIDED_CELLS_MAX = 2 * CELLS_MAX
-"""The same limit if splits with slow input records were divided into several tasks."""
+"""Maximum product of map tasks and partitions, once splits have been divided into more tasks."""
 
 
 REDUCE_TASKS_PER_SLOT = 2
 
 
 REDUCE_TASK_BYTES_MIN = 1 << 20
-"""Smaller tasks are not worthwhile."""
+"""Minimum input size that justifies a separate reduce task."""
 
 
 LONG_REDUCE_TASKS_PER_SLOT = 4
-"""More tasks, if each is still long: then slots wait less for the last ones."""
+"""Maximum number of reduce tasks per slot, provided that each task is still long.
+
+With more tasks, slots are idle for less time while the last tasks finish.
+"""
 
 
 LONG_REDUCE_TASK_BYTES, LONG_BYTES_PER_MAP = 8 << 20, 256 << 10
-"""A long task's size in all, and from each map output: each of these costs the master time."""
+"""Minimum input of a long reduce task, in total and per map output.
+
+Every map output that a task reads costs the master time.
+"""
 
 
 REDUCE_TASK_BYTES_MAX = 256 << 20
-"""Larger tasks are cut further if the partitions allow it, whatever the number of slots. So tasks
-end long before their time limit, and little is lost with each."""
+"""Size above which a reduce task is split if its partitions allow, regardless of the slot count.
+
+This keeps tasks well below their timeout, and limits the work that is lost if one fails.
+"""
 
 
 def split_bytes_for(input_bytes: int, splits: int = SPLITS_USUAL_MAX) -> int:
-    """The size of splits at which an input has this many."""
+    """Return the split size that divides an input into the given number of splits."""
     return -(-input_bytes // splits)
 
 
 def splits_max_for(slots: int) -> int:
-    """The number of splits beyond which those of a shuffle are joined: a few for each slot stay."""
+    """Return the split count above which a shuffle's splits are joined. Several per slot remain."""
     return max(SPLITS_USUAL_MAX, 4 * slots)
 
 
 def partitions_for(
     splits: int, slots: int, input_bytes: int, partition_bytes: int = PARTITION_INPUT_BYTES
 ) -> int:
-    """The number of partitions of a job.
-
-    ``input_bytes`` is 0 if unknown.
-    """
+    """Return the number of partitions for a job. Pass 0 for ``input_bytes`` if it is unknown."""
     if not splits:
         return 1
     wanted = max(PARTITIONS_PER_SLOT * slots, -(-input_bytes // partition_bytes))
@@ -95,25 +108,27 @@ def check_partition_count(splits: int, partitions: int) -> None:
 
 
 def reduce_tasks_max(total_bytes: int, slots: int, maps: int = 1) -> int:
-    """The largest useful number of reduce tasks for this many bytes from ``maps`` map tasks."""
+    """Return the maximum useful number of reduce tasks for the output of ``maps`` map tasks."""
     long_bytes = max(LONG_REDUCE_TASK_BYTES, maps * LONG_BYTES_PER_MAP)
     long_tasks = total_bytes // long_bytes // max(1, slots)
     per_slot = max(REDUCE_TASKS_PER_SLOT, min(long_tasks, LONG_REDUCE_TASKS_PER_SLOT))
     wanted = max(per_slot * slots, -(-total_bytes // REDUCE_TASK_BYTES_MAX))
     worthwhile = -(-total_bytes // REDUCE_TASK_BYTES_MIN)
     if slots < worthwhile < REDUCE_TASKS_PER_SLOT * slots:
-        return slots  # with a few more, most slots would wait for the last ones
+        # With slightly more tasks than slots, most slots would be idle during the second wave.
+        return slots
     return max(1, min(wanted, worthwhile))
 
 
 def group_partitions(sizes: Sequence[int], tasks_max: int) -> tuple[tuple[int, int], ...]:
-    """Cut partitions 0 … len(sizes) - 1 into at most ``tasks_max`` ranges (first, last + 1).
+    """Group the partitions into at most ``tasks_max`` half-open ranges.
 
-    The ranges follow one another and leave nothing out. Of the ranges with more than one non-empty
-    partition, the largest is as small as possible. There are no ranges if all sizes are 0.
+    The ranges are contiguous, and cover all partitions. The result minimizes the size of the
+    largest range that has more than one non-empty partition. It is empty if all sizes are 0.
     """
     if not any(sizes):
         return ()
+    # Binary search for the smallest capacity that needs at most tasks_max ranges.
     low, high = 1, sum(sizes)
     while low < high:
         capacity = (low + high) // 2
@@ -125,7 +140,7 @@ def group_partitions(sizes: Sequence[int], tasks_max: int) -> tuple[tuple[int, i
 
 
 def _fill(sizes: Sequence[int], capacity: int) -> list[tuple[int, int]]:
-    """The fewest ranges that have at most ``capacity`` bytes or one non-empty partition each."""
+    """Greedily pack partitions into ranges of ``capacity`` bytes. Larger ones get their own."""
     ranges: list[tuple[int, int]] = []
     first = filled = 0
     for index, size in enumerate(sizes):

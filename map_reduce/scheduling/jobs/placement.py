@@ -1,15 +1,15 @@
-"""Keeps the nodes that a job can use, sorted by whether they have room.
+"""Tracks the nodes that a job can use, grouped by their free capacity.
 
-Each node is in at most one of these groups. :meth:`NodeTable.place` moves it when its state
-changes, so finding room never requires a look at all nodes:
+Each node is in at most one of the following groups. :meth:`NodeTable.place` moves it whenever its
+state changes, so finding a free slot never requires scanning all nodes::
 
-    free      fewer attempts in flight than slots
-    spare     no free slot, but room in the queue
-    resting   refused, unreachable or silent a moment ago: left alone for a while
-    (none)    full, or a node without slots
+    free      has fewer attempts in flight than slots
+    spare     has no free slot, but can queue another attempt
+    resting   in backoff, after it rejected an attempt or was unreachable or unresponsive
+    (none)    is full, or has no slots
 
-Both free and spare nodes are split into readers and others. Every node is a reader until it
-reports that it lacks an input file.
+Free and spare nodes are further divided into *readers* and other nodes. Every node is a reader
+until it reports a missing input file.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from map_reduce.scheduling.jobs.events import NodeSlots
 from map_reduce.scheduling.jobs.tasks import NodeState
 
 QUEUED_MAX = 1
-"""How many attempts can wait in a node's queue when its slots are full."""
+"""Maximum number of attempts to queue on a node whose slots are all busy."""
 
 
 QUEUED_PER_SLOT_MAX = 2
-"""The same for each slot, if tasks are short: they end faster than a report and an order travel."""
+"""Maximum number of queued attempts per slot, if tasks finish faster than a round trip."""
 
 
 SHORT_TASK_S = 0.05
@@ -37,16 +37,16 @@ TASK_TIME_WEIGHT = 0.25
 
 
 _NOWHERE, _FREE, _SPARE, _RESTING = -1, 0, 2, 4
-"""The groups. One is added to the number of a group of readers."""
+"""Indices of the node groups. Readers are in ``_FREE + 1`` and ``_SPARE + 1``."""
 
 
 class NodeTable:
-    """All nodes, grouped by room: a free slot, a place in the queue, or neither.
+    """A job's nodes, grouped by whether they have a free slot, queue space, or neither.
 
     Args:
         replicas: the size of a block's replica group.
-        first: any number. It makes different jobs start with different nodes.
-        near: the node to start with instead.
+        first: an arbitrary offset into the node list, so that jobs start on different nodes.
+        near: the node to start on, which overrides ``first``.
     """
 
     def __init__(self, replicas: int, first: int = 0, near: Member | None = None) -> None:
@@ -55,9 +55,9 @@ class NodeTable:
         self._first = first
         self._near = near
         self._members: dict[Member, NodeState] = {}
-        # Dicts are used as ordered sets, so that runs can be repeated exactly.
+        # Dicts serve as ordered sets, so that scheduling is deterministic.
         self._groups: tuple[dict[NodeState, None], ...] = ({}, {}, {}, {}, {})
-        self._usual_s: float | None = None  # how long a task has usually taken lately
+        self._usual_s: float | None = None  # moving average of task durations
         self.has_short_tasks = False
         self.slots_total = 0
 
@@ -74,9 +74,9 @@ class NodeTable:
         return next((node for node in self if node.member.address == address), None)
 
     def update(self, listed: Iterable[NodeSlots], now_s: float) -> list[NodeState]:
-        """Replace the list of nodes. Returns the nodes that are gone.
+        """Replace the list of nodes, and return the nodes that were removed.
 
-        If a node was restarted at the same address, only its latest start counts.
+        If a node was restarted at the same address, only its latest incarnation is kept.
         """
         ordered = sorted(listed, key=lambda node: node.member)
         current = {
@@ -105,13 +105,13 @@ class NodeTable:
         return any(self.able(readers_only=True))
 
     def holds(self, node: NodeState, block: str) -> bool:
-        """Whether the ring puts a copy of this block on the node. The copy can be missing."""
+        """Return whether a node should have a replica of a block. The replica can be missing."""
         ring = self._ring
         steps = bisect_left(ring, node.member.identifier) - bisect_left(ring, identifier_of(block))
         return steps % len(ring) < copies_wanted(block, min(self._replicas, len(ring)))
 
     def note_task_time(self, seconds: float) -> None:
-        """Note how long a task has taken."""
+        """Update the average task duration, which determines how many attempts are queued."""
         usual_s = seconds if self._usual_s is None else self._usual_s
         self._usual_s = usual_s + TASK_TIME_WEIGHT * (seconds - usual_s)
         are_short = self._usual_s < SHORT_TASK_S * (
@@ -123,11 +123,11 @@ class NodeTable:
                 self.place(node)
 
     def queued_max(self, node: NodeState) -> int:
-        """How many attempts can wait in the node's queue."""
+        """Return the maximum number of attempts to queue on a node."""
         return QUEUED_PER_SLOT_MAX * node.slots if self.has_short_tasks else QUEUED_MAX
 
     def place(self, node: NodeState) -> None:
-        """Move the node to the group where it belongs now."""
+        """Move a node to the group that matches its current state."""
         if node.group == _RESTING:
             return
         group = _NOWHERE
@@ -140,12 +140,12 @@ class NodeTable:
         self._move(node, group)
 
     def rest(self, node: NodeState, rest_s: float, now_s: float) -> None:
-        """Leave the node alone for a while."""
+        """Assign no tasks to a node for the next ``rest_s`` seconds."""
         node.rest_until_s = now_s + rest_s
         self._move(node, _RESTING)
 
     def wake(self, node: NodeState) -> None:
-        """Use the node again: it has room, or its rest is over."""
+        """End a node's backoff, because it has expired or the node has capacity again."""
         self._move(node, _NOWHERE)
         self.place(node)
 
@@ -154,7 +154,7 @@ class NodeTable:
             self.wake(node)
 
     def with_room(self, readers_only: bool, queueing: bool) -> list[NodeState]:
-        """Nodes with a free slot. With ``queueing``, also nodes with room in their queue."""
+        """Return the nodes with a free slot. With ``queueing``, include those with queue space."""
         candidates = list(self._groups[_FREE + True])
         if not readers_only:
             candidates += self._groups[_FREE]
@@ -165,11 +165,11 @@ class NodeTable:
         return candidates
 
     def awake(self) -> Iterator[NodeState]:
-        """Nodes with slots that are not resting, with or without room."""
+        """Return all nodes that have slots and are not in backoff, even if they are full."""
         return (node for node in self if node.slots > 0 and node.group != _RESTING)
 
     def able(self, readers_only: bool) -> Iterator[NodeState]:
-        """Nodes with slots, with or without room, also if they are resting."""
+        """Return all nodes that could run a task, even if they are full or in backoff."""
         return (node for node in self if node.slots > 0 and (node.reader or not readers_only))
 
     def _move(self, node: NodeState, group: int) -> None:

@@ -1,7 +1,7 @@
-"""Counts the progress of a job, in numbers that never go down.
+"""Tracks a job's progress, and reports it in numbers that never decrease.
 
-A task that runs again subtracts what it had counted. Users see the highest value so far: the
-number stands still until the lost work has been repeated.
+When a task has to rerun, its earlier counts are subtracted. Users see the highest value so far, so
+the displayed progress stalls until the lost work has been redone.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from map_reduce.scheduling.jobs.time_left import TimeLeftEstimator, reduced_shar
 
 
 class ProgressCounter:
-    """Counts progress. ``records`` (input records) and ``input_bytes`` include those in flight.
+    """Counts a job's progress. ``records`` and ``input_bytes`` include running attempts.
 
     Args:
-        records_total: if not 0, the share of the bytes that is done is that of the records. Slow
-            records are read long before they are done.
+        records_total: if nonzero, progress in bytes is derived from the fraction of finished
+            records, because slow records are read long before they are finished.
         reduces: whether reduce tasks follow the map tasks.
     """
 
@@ -27,7 +27,7 @@ class ProgressCounter:
         self._time_left = TimeLeftEstimator(reduces)
         self._records_total = records_total
         self.records = 0
-        self.extra_items = 0  # as in Counts, of committed tasks
+        self.extra_items = 0  # sum of Counts.extra_items over the committed tasks
         self.input_bytes = 0
         self.attempts_failed = 0
         self._input_bytes_total = input_bytes_total
@@ -50,7 +50,7 @@ class ProgressCounter:
         self._ended_s = now_s
 
     def sample(self, ledger: Ledger, now_s: float) -> None:
-        """Note how far the job is, for the estimate of the time left."""
+        """Sample the job's progress, to estimate the remaining time."""
         maps = ledger.maps_total
         total = self._input_bytes_total
         if maps and not ledger.maps_missing:
@@ -72,7 +72,8 @@ class ProgressCounter:
         finals = len(ledger.finals) - ledger.replaced
         mapped = maps - ledger.maps_missing
         reduced = finals - ledger.finals_missing
-        if not maps:  # the one task that does both is shown as a map task
+        # A single task that both maps and reduces is displayed as a map task.
+        if not maps:
             maps = finals
             mapped = reduced
             finals = 0

@@ -1,13 +1,13 @@
-"""Restores a job's ledger for a master that has taken the job over.
+"""Restores a job's ledger after a new master has taken over the job.
 
 Committed tasks stay committed, even if the new master would have chosen other attempts. A committed
-map output is made again if a reduce task still needs it and its node is no longer listed, or the
-node says that it does not have it, unless a restarted node has it (``losses.py``). Attempts that
-nodes say they run are in flight, even if they have ended meanwhile: their ends are about to be
-reported. Knowledge from failed attempts is restored as far as it was written.
+map output is recomputed if a reduce task still needs it, and its node is gone or reports it as
+missing, unless a restarted node has recovered it (``losses.py``). The attempts that nodes report as
+running are adopted, even if they have finished in the meantime, since their outcomes are about to
+be reported. Failure histories are restored to the extent that they were stored.
 
-The division of splits into several tasks is not written itself. It follows from the input records
-of committed tasks and running attempts. All input records between those become one task, which can
+The division of splits into tasks is not stored explicitly. It is derived from the record ranges of
+the committed tasks and running attempts. Each gap between these ranges becomes one task, which can
 be divided again.
 """
 
@@ -31,14 +31,16 @@ from map_reduce.scheduling.jobs.tasks import MapTask, NodeState, ReduceTask, Tas
 def restore(
     ledger: Ledger, nodes: NodeTable, progress: ProgressCounter, spec: JobSpec, event: TakenOver
 ) -> None:
-    """Fill an empty ledger. ``nodes`` are those that the event lists."""
+    """Populate an empty ledger from a takeover event. ``nodes`` must match the event's nodes."""
     written = event.written
     stage = ledger.stage.number
     ledger.cut(spec)
     for win in written.maps:
         task = ledger.part_of(win.task, win.first, win.last)
         if task is None:
-            continue  # it overlaps another win, which must not happen; a new run is right
+            # This entry overlaps another one, which should never happen. Rerunning the task is
+            # safe.
+            continue
         task.step(TaskStep.STARTED)
         output = MapOutput(
             win.name, win.sizes, win.counts, win.tally, kept=win.kept, stored_sizes=win.stored_sizes
@@ -92,7 +94,7 @@ def _find_outputs(ledger: Ledger, nodes: NodeTable, event: TakenOver) -> None:
 def adopt(
     ledger: Ledger, nodes: NodeTable, running: RunningAttempts, event: TakenOver, now_s: float
 ) -> Iterator[tuple[AttemptId, Member]]:
-    """Put the nodes' running attempts in flight. Yields those that are no longer needed."""
+    """Adopt the attempts that nodes are running, and yield any that are no longer needed."""
     for id_, end, member in sorted(_running_attempts(event), key=_length):
         node = nodes.get(member)
         if id_.phase == MapTask.phase and id_.stage == ledger.stage.number:
@@ -106,7 +108,7 @@ def adopt(
 
 
 def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask | None:
-    """The task of a running attempt. It begins after the pieces that the ledger has."""
+    """Return a running attempt's current task, skipping its committed partial outputs."""
     first = id_.first
     task = ledger.task_of(id_)
     while ledger.stage.can_have_pieces and isinstance(task, MapTask) and task.winner is not None:
@@ -118,22 +120,28 @@ def _find_map_task(ledger: Ledger, id_: AttemptId, end: int | None) -> MapTask |
 
 
 def _running_attempts(event: TakenOver) -> Iterator[tuple[AttemptId, int | None, Member]]:
-    """The attempts that nodes run, each with the input record before which it ends."""
+    """Yield the id, end record (exclusive) and node of each running attempt."""
     for node, holding in event.holdings.items():
         for id_, end in zip_longest(holding.attempts, holding.ends):
             yield id_, end, node
 
 
 def _length(running: tuple[AttemptId, int | None, Member]) -> float:
-    """The number of input records. If attempts overlap, as after a lost message, the shorter ones
-    continue: they are the later ones."""
+    """Return the number of input records of an attempt, for use as a sort key.
+
+    If attempts overlap, for example after a lost message, the shorter ones are newer and are
+    adopted.
+    """
     id_, end, _ = running
     return math.inf if end is None else end - id_.first
 
 
 def _is_wanted(task: Task, id_: AttemptId, node: NodeState) -> bool:
-    """Whether a running attempt can continue: a task has at most one attempt and a backup, on two
-    nodes. An attempt whose failure is already counted is only being reported again."""
+    """Return whether a running attempt should be adopted.
+
+    A task can have at most two attempts, on different nodes. An attempt whose failure has already
+    been recorded is merely being reported again.
+    """
     if task.winner is not None or any(ending.attempt == id_ for ending in task.endings):
         return False
     others = {attempt.node for attempt in task.attempts}

@@ -1,4 +1,4 @@
-"""Takes the values of secret variables out of a job's failure and tally, before they are stored."""
+"""Removes the values of secret variables from a job's failure and tally before storing them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from map_reduce.util.secret_values import conceal, hide
 
 
 def conceal_failure(failure: Failure | None, secrets: Secrets) -> Failure | None:
-    """Return a failure whose pickles only a program with these variables can open."""
+    """Return a copy of a failure in which secrets are hidden.
+
+    Its pickles can only be loaded by a program that has the same secret variables.
+    """
     if failure is None:
         return None
     return replace(
@@ -23,7 +26,7 @@ def conceal_failure(failure: Failure | None, secrets: Secrets) -> Failure | None
 
 
 def conceal_tally(tally: Tally, secrets: Secrets) -> Tally:
-    """Do the same for a tally. Workers have cleaned the texts of its bad records already."""
+    """Return a copy of a tally with secrets hidden. Workers already redact bad records' strings."""
     return replace(
         tally,
         skipped=tuple(replace(bad, call=conceal(bad.call, secrets)) for bad in tally.skipped),

@@ -1,25 +1,25 @@
-"""Decides what follows from a failed attempt.
+"""Decides how to handle a failed attempt.
 
-The task is tried again, perhaps without an input record, or it fails::
+The task is either retried, possibly skipping an input record, or it fails::
 
-    an attempt failed                                     then the task
+    failure of the attempt                                consequence for the task
     ────────────────────────────────────────────────────  ─────────────────────────────────────
-    for good (no pairs, an unhashable key, bad input)     fails
-    with an exception at a record, the first time         is tried again, elsewhere, with tracing
-    with the same exception at the same record again      fails: it would happen again
-    for a reason that can be the node (a missing package) goes to every other node first
-    with doubtful records, if records can be skipped      is probed or tried again
+    permanent (no pairs, an unhashable key, bad input)    fails
+    exception at a record, for the first time             retried elsewhere, with tracing
+    the same exception at the same record again           fails, since it is deterministic
+    possibly node-specific (a missing package)            tried on every other node first
+    unconfirmed failures, if records can be skipped       probed or retried
                                                           (``bad_record_evidence.py``)
-    with a transient error (OSError, MemoryError)         is tried again, up to attempts_max
-    with its process, killed or broken                    is tried again, up to attempts_max
-    out of time                                           is tried again once
+    transient error (OSError, MemoryError)                retried, up to attempts_max
+    worker killed or crashed                              retried, up to attempts_max
+    timeout                                               retried once
 
-If the job allows bad input records to be skipped, a worker itself skips those that raise or
-give no pairs. Records that end the whole attempt are found here. A repeated attempt *traces* its
-records, so the record at which it ended is known. That record counts as bad if it is surely the
-cause (its process crashed on every node, or the record took half of the attempt's time), or if two
-attempts ended at it. The next attempts skip it, and the task's failures are forgotten, so a
-task with many such records still ends.
+If the job allows skipping bad records, the worker itself skips records that raise an exception or
+return no pairs. This module finds the records that bring down a whole attempt. A retried attempt
+*traces* its records, so the record at which it failed is known. That record counts as bad if it is
+certainly the cause (the worker crashed on every node, or the record took half of the attempt's
+time), or if two attempts failed at it. Later attempts skip the record, and the task's failure count
+is reset, so that a task with many such records still finishes.
 """
 
 from __future__ import annotations
@@ -48,27 +48,27 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.jobs.ledger import Ledger
 
 KNOWN_BAD_MAX = 100
-"""How many input records of one task can end attempts. Each costs an attempt."""
+"""Maximum number of records per task that can bring down an attempt. Each costs a retry."""
 
 
 class HasTally(Protocol):
-    """The ledger of a job or of a loop."""
+    """The interface that the retry policy needs from a job's or loop's ledger."""
 
     tally: JobTally
 
 
 class AbleNodes(Protocol):
-    """The nodes of a job or of a loop."""
+    """The interface through which the retry policy lists a job's or loop's nodes."""
 
     def able(self, readers_only: bool) -> Iterable[NodeState]:
-        """Return those that can run a task."""
+        """Return the nodes that can run a task."""
 
 
 class RetryPolicy:
     """Decides for one job or loop whether to retry a task, skip a record, or fail.
 
     Args:
-        attempts_max: how many attempts at a task can fail through their own fault.
+        attempts_max: maximum number of failed attempts per task, not counting lost attempts.
     """
 
     def __init__(
@@ -82,11 +82,11 @@ class RetryPolicy:
 
     @property
     def failures(self) -> Failures:
-        """Those of the attempts that have ended."""
+        """A summary of the records and keys that failed in finished attempts."""
         return self._ledger.tally.failures + Failures(first_retried=self._first_retried)
 
     def verdict(self, attempt: Attempt, failed: Failed) -> Failure | None:
-        """Note an attempt's failure. Returns the job's failure, or None to try again."""
+        """Record a failed attempt. Return the job's failure, or None to retry the task."""
         task = attempt.task
         suspect = failed.suspect
         if not failed.retry:
@@ -115,13 +115,16 @@ class RetryPolicy:
         return None
 
     def _fit_nodes(self, task: Task) -> list[Member]:
-        """The nodes that can run the task, as far as is known."""
+        """Return the nodes that can run a task, except those known to be unfit for it."""
         able = self._nodes.able(task.readers_only)
         return [node.member for node in able if node.member not in task.unfit]
 
     def note_doubts(self, attempt: Attempt, failed: Failed | Probed) -> bool:
-        """Note an attempt's doubtful records. Returns False if it ends a round that has confirmed
-        no further record, which counts as a failed attempt."""
+        """Record an attempt's unconfirmed failures.
+
+        Return False if this completes a round that confirmed no new records, which counts as a
+        failed attempt.
+        """
         task = attempt.task
         node = attempt.node.member
         task.avoid |= {node}
@@ -135,7 +138,8 @@ class RetryPolicy:
     def _skip_record(self, task: Task, suspect: Suspect) -> Failure | None:
         task.endings, task.unfit, task.last_crash = (), frozenset(), None
         if any(_same(suspect, known) for known in task.known_bad):
-            return None  # by an attempt that began before this was known, such as a backup
+            # The attempt, such as a backup, started before the record was known to be bad.
+            return None
         task.known_bad += (suspect,)
         known = [skipped_record.bad for skipped_record in task.known_bad]
         if 0 <= self._rules.skips_max < self._ledger.tally.skipped + len(known):
@@ -146,7 +150,7 @@ class RetryPolicy:
         return None
 
     def skipping(self, task: Task, node: NodeState) -> Skipping | None:
-        """What an attempt at the task on this node can skip, or None if nothing."""
+        """Return what an attempt on this node can skip, or None if skipping is disabled."""
         if not self._rules.skips:
             return None
         left = self._rules.skips_max
@@ -161,10 +165,10 @@ class RetryPolicy:
         )
 
     def excess(self, ledger: Ledger) -> Failure | None:
-        """The job's failure if its user code has counted or skipped more than allowed, else None.
+        """Return a failure if the job has exceeded its limits on counters or skips, or else None.
 
-        A limit that is a share is checked only when all records are mapped, or all keys reduced.
-        It holds for each stage of a pipeline.
+        A fractional skip limit applies to each stage of a pipeline separately. It is checked only
+        after all records have been mapped, or all keys reduced.
         """
         rules = self._rules
         tally = ledger.tally
@@ -201,14 +205,15 @@ class RetryPolicy:
 
 
 def should_skip(task: Task, suspect: Suspect) -> bool:
-    """Whether to skip the input record from now on."""
+    """Return whether later attempts should skip the suspected record."""
     if suspect.position < 0:
-        return False  # for example if a combiner raised: there is no record to skip
+        # There is no record to skip, for example because a combiner raised the exception.
+        return False
     return suspect.sure or any(_same(suspect, ending.suspect) for ending in task.endings)
 
 
 def is_repeated_failure(task: Task, failed: Failed) -> bool:
-    """Whether this failure has happened before, so that a third attempt is hopeless."""
+    """Return whether the same failure has occurred before, making another retry futile."""
     if failed.failure.kind == TaskTimeoutError.__name__:
         return any(ending.kind == failed.failure.kind for ending in task.own_endings)
     suspect = failed.suspect

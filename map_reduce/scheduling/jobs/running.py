@@ -1,4 +1,4 @@
-"""Keeps track of the attempts in flight: sent to a node, and neither ended nor given up."""
+"""Tracks the attempts in flight: sent to a node, and neither finished nor abandoned."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from map_reduce.scheduling.jobs.tasks import (
 )
 
 TAKEN_S = 1.0
-"""How long to assume that other jobs have all slots of a node that said so."""
+"""How long to treat a node as full after it reports that other jobs occupy all its slots."""
 
 
 class RunningAttempts:
-    """Keeps each attempt in three places: here, at its task and at its node."""
+    """The attempts in flight. Each is also registered with its task and its node."""
 
     def __init__(self, nodes: NodeTable, progress: ProgressCounter) -> None:
         self.attempts: dict[AttemptId, Attempt] = {}
@@ -37,7 +37,7 @@ class RunningAttempts:
     def begin(
         self, id_: AttemptId, task: Task, node: NodeState, size_bytes: int, now_s: float
     ) -> Attempt:
-        """Put a new attempt in flight on its node."""
+        """Create an attempt, and register it with its task and its node."""
         attempt = Attempt(
             id_,
             task,
@@ -59,12 +59,12 @@ class RunningAttempts:
         return attempt
 
     def find(self, attempt_id: AttemptId, member: Member) -> Attempt | None:
-        """The attempt, if it is in flight on that node."""
+        """Return the attempt with this id if it is in flight on ``member``, or else None."""
         attempt = self.attempts.get(attempt_id)
         return attempt if attempt is not None and attempt.node.member == member else None
 
     def note(self, attempt: Attempt, running: Running, now_s: float) -> None:
-        """Note an attempt's progress, as its node reports it."""
+        """Update an attempt's progress from its node's heartbeat."""
         attempt.taken = True
         attempt.report = running
         attempt.heard_s = now_s
@@ -86,17 +86,20 @@ class RunningAttempts:
             )
 
     def count_items(self, total: int, failures: Failures) -> ItemProgress:
-        """Return the stage's items, given the failures of the attempts that have ended."""
+        """Return the stage's item progress, given the failures of the finished attempts."""
         done = self._progress.records + self._progress.extra_items
         for attempt in self.attempts.values():
             if (report := attempt.report) is None:
                 continue
-            if attempt is not attempt.task.attempts[0]:  # a backup has the same records
+            # A backup processes the same records as the original attempt, so do not count them
+            # twice.
+            if attempt is not attempt.task.attempts[0]:
                 done -= attempt.counts.records_in
                 continue
             own = report.failures
             if (calls := report.calls) is not None:
-                # A slow call keeps the map loop from seeing the outcomes of later records.
+                # Use the number of finished calls, because one slow call prevents the map loop from
+                # seeing the outcomes of later records.
                 done += max(0, calls.finished - attempt.piece_items) - attempt.counts.records_in
                 own = replace(calls.failures + own, count=max(calls.failures.count, own.count))
             failures += replace(own, count=max(0, own.count - attempt.piece_skips))
@@ -108,14 +111,14 @@ class RunningAttempts:
         self._progress.add(attempt.counts)
 
     def move_on(self, attempt: Attempt, rest: MapTask, piece: Counts) -> None:
-        """Let an attempt that has made a piece go on with the task for the rest of its records."""
+        """After a partial output, reassign an attempt to the task with its remaining records."""
         done = attempt.task
         counts = attempt.counts
         attempt.task = rest
         done.attempts = ()
         rest.attempts = (attempt,)
         rest.step(TaskStep.STARTED)
-        # Later attempts go on with the numbers, since these decide how a crash is traced.
+        # Continue the attempt numbering, since it determines how a crash is traced.
         rest.attempts_begun, rest.withdrawn = done.attempts_begun, max(0, done.attempts_begun - 1)
         rest.known_bad = tuple(bad for bad in rest.known_bad if bad.position >= rest.first)
         attempt.size_bytes = rest.size_bytes
@@ -124,13 +127,13 @@ class RunningAttempts:
         self._count(attempt, counts.records_in - piece.records_in, counts.bytes_in - piece.bytes_in)
 
     def behind_others(self, attempt: Attempt, now_s: float) -> None:
-        """Note that an attempt waits for a slot that another job has."""
+        """Record that an attempt is queued behind other jobs on its node."""
         attempt.behind_others_s, attempt.node.taken_until_s = now_s, now_s + TAKEN_S
 
     def overdue(
         self, now_s: float, silence_s_max: float, unlisted_s_max: float
     ) -> Iterator[tuple[Attempt, str]]:
-        """Yield attempts to give up, with the reasons. Silent nodes are left alone for a while."""
+        """Yield each timed-out attempt with a reason, and back off from unresponsive nodes."""
         for node in self._nodes:
             if node.attempts and now_s - node.heard_s > silence_s_max:
                 self._nodes.rest(node, REST_S_MAX, now_s)
@@ -146,7 +149,7 @@ class RunningAttempts:
                 )
 
     def end(self, attempt: Attempt, now_s: float) -> NodeState:
-        """End an attempt's flight. Returns the node that it was on."""
+        """Unregister an attempt, pass its slot to the next queued attempt, and return its node."""
         task = attempt.task
         node = attempt.node
         del self.attempts[attempt.id], node.attempts[attempt.id]

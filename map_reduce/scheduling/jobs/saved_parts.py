@@ -1,5 +1,7 @@
-"""Puts the files that reduce tasks have written among those of the last stage, which has no tasks
-for them (``execution/pipeline/early_save.py``)."""
+"""Merges the files that reduce tasks saved early into the output of the last stage.
+
+The last stage has no tasks for these files. See ``execution/pipeline/early_save.py``.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,11 @@ from map_reduce.messages import OutputPart, PartSpan, Split
 def merge_saved_parts(
     inputs: Iterable[Split | OutputPart], parts: Sequence[OutputPart]
 ) -> Iterator[OutputPart]:
-    """Yield all files in order, as if each finished one had been a split of the last stage.
+    """Yield all files in order, as if each file saved early had been a split of the last stage.
 
     Args:
-        inputs: the splits of that stage, with the finished files between them.
-        parts: what its tasks have written. They have spans if any task was divided.
+        inputs: the last stage's splits, interleaved with the files that were saved early.
+        parts: the output of the last stage's tasks. The parts have spans if any task was divided.
     """
     is_divided = any(part.span for part in parts)
     by_split = defaultdict(list)

@@ -3,86 +3,91 @@
 Theory of operation
 ===================
 
-A :class:`JobScheduler` is a value with one operation, ``handle(event, now_s) -> effects``. It never
-waits, reads no clock, and sees ids, sizes and times but no user data. The job's master
-(``scheduling/master/master.py``) passes it events and carries out its effects, in the simulators
-too.
+:class:`JobScheduler` is a state machine with one operation, ``handle(event, now_s) -> effects``.
+It never blocks or reads a clock, and it sees ids, sizes and times, but no user data. The job's
+master (``scheduling/master/master.py``) feeds it events and executes its effects, both on a real
+node and in the simulators.
 
     NodesKnown, AttemptTaken/Refused/Ended,        ┌──────────────┐     Start, Stop, Commit,
     GivenBack, PiecesMade, RoomAgain,           ─▶ │ JobScheduler │ ──▶ then Finish
     AttemptsRunning, Committed, Tick, Cancel       └──────────────┘
-    (first TakenOver, after another master)
+    (after a takeover, TakenOver comes first)
 
 The rules:
 
-1.  **Cut.** A job has one map task for each split. Its reduce tasks are made when all map output is
-    measured (``partitioning.py``). A job's only map task also reduces. In a stage without a
-    shuffle, the map tasks store the parts of the result themselves, and nothing is reduced.
-2.  **Assign.** A node with a free slot gets a task at once: the least loaded node first, slow ones
-    last. While there are plenty of tasks, each node that is not slow gets one more to wait in its
-    queue, so that no worker waits for the network, or two for each slot if tasks end faster than an
-    order travels. Queued tasks that wait too long move to another node; if nothing may start twice
-    (rule 8), only after their node has confirmed that they have not begun. Jobs do not know each
-    other: each starts with its master's node if that has a free slot, otherwise with any node, and
-    a node says if other jobs have its slots. Reduce tasks wait until no map output is missing,
-    since each needs all of them. A node prefers tasks whose blocks it holds (``task_queue.py``).
-    Any node gets tasks that read files. Unless the client has found the files there, the node first
-    checks them; if it lacks one, the attempt does not count, and it gets no more such tasks.
-3.  **Divide.** An attempt gives back the records that it has not begun if slots are idle and much
-    time is left, if the records are slow, or if its node preempts it. Its task keeps the others.
-    For idle slots, the rest is cut into long parts at once (``task_divider.py``). Of slow records,
-    each node is given only as many as let all nodes end at about the same time (``task_sizer.py``).
-    Other attempts at the task would do more than it has now, and are stopped. A task that was
-    committed once is never divided again, so the ledger's entries for neighbours never overlap. If
-    keys are slow and slots are free, the reduce starts over with more tasks, as long as none of
-    its tasks has ended. If nothing may start twice (rule 8), there are some for each slot from the
-    start; or, if the job begins small, a long attempt gives back the partitions that it has not
-    begun, and these become such tasks.
-4.  **Commit.** Only the first successful attempt of a task counts. Reports of attempts that are not
-    in flight (repeated, late or given up) are ignored. Results that count are written to the job's
-    ledger in the ring in batches (``commits.py``), before other nodes can
-    see anything that follows from them: a reduce task that reads the output, or the end.
-5.  **Retry.** An attempt that fails for good fails the job. An attempt that fails through its
-    own fault (user code raised, its process died, it ran out of time) is repeated, with its records
-    traced and if possible on another node, until that is hopeless or a bad input record is found
-    (``retries.py``). If the cause can be its node, such as a missing package, the task is tried on
-    every other node before it fails. An output that lacks doubtful records is held, and counts
-    only when probes on other nodes have confirmed them (``bad_record_evidence.py``).
-    An attempt that is lost without fault (its node is gone or silent, a map output could not be
-    used) is also repeated, up to ``losses_max``. A refused attempt does not count; its node is
-    left alone for a while, or until it says that it has room again.
-6.  **Lost output.** A map output is lost with its node, or when a reduce attempt could not fetch or
-    use it. If a reduce task still needs it, the map task runs again, even in the middle of the
-    reduce phase; committed reduce tasks stay committed. If a node's outputs repeatedly cannot be
-    fetched, they all count as lost. A lost output counts again if a restarted node finds it on its
-    disk (WorkRestored) before the task has another one.
-7.  **End.** Every wait has a limit. A silent node's attempts are lost after ``node_silence_s_max``,
-    and an attempt that its node does not mention after ``unlisted_s_max``. A job fails after
-    ``no_node_s_max`` if no node accepts its tasks or can read its input. Busy nodes are waited for.
-    A job that has lost its last GPU node waits for ``CUT_OFF_S_MAX``, so that the node can reboot.
-    If a silent node turns out to be only slow, the job allows twice its silence from then on.
-8.  **Speculate.** If slots are free and no task waits for them, a task that is much slower than
-    expected is started a second time on another node, if the job and the cluster allow it
-    (``backups``). The first success counts, and the other attempt is stopped.
-9.  **Take over.** A scheduler that starts with TakenOver continues another master's work: tasks
-    that the ledger lists are committed, and attempts that the nodes run are in flight
-    (``recovery.py``). Recorded failures still count; losses are counted afresh.
-10. **Own clock.** These times only count while the scheduler itself is awake: a pause of its own
-    process counts for little, so it does not take all other nodes for dead.
-11. **Limit calls.** In a stage whose function has a concurrency, a rate or retries, an attempt only
-    starts with a share of these limits (``call_stage.py``), and is never backed up or moved. If
-    all calls fail, the job fails (``circuit_breaker.py``). Calls under a ``calls_max`` are reserved
-    in the job's record before an attempt gets them (``call_budget.py``).
-12. **Stream.** If a client reads the last stage while it runs, its parts are listed as soon as they
-    cannot change (``streaming.py``). Its tasks begin in the order of the input. A failed task ends
-    the job only when all records before the failed one are mapped, as it would in a loop.
-13. **Pieces.** If a stage with a concurrency streams, its attempts hand over pieces of their output
-    while they run. The task is divided after each piece and committed, and the attempt goes on
-    with the new task. An attempt whose next output does not begin where its task does is lost.
+1.  **Plan.** A job has one map task per split. Its reduce tasks are created once the sizes of all
+    map outputs are known (``partitioning.py``). If a job has only one map task, that task also
+    reduces. In a stage without a shuffle, the map tasks store the result themselves, and there are
+    no reduce tasks.
+2.  **Assign.** A node with a free slot immediately gets a task: the least loaded node first, and
+    slow nodes last. While tasks are plentiful, every node that is not slow also gets one queued
+    task, so that workers never wait for the network. It gets two per slot if tasks finish faster
+    than a message is delivered. Tasks that stay queued too long move to another node. If backups
+    are disabled (rule 8), they move only after their node has confirmed that they have not started.
+    Jobs are scheduled independently: each starts on its master's node if that has a free slot, or
+    else on any node, and a node reports when other jobs occupy its slots. Reduce tasks wait until
+    no map output is missing, since each needs all of them. A node prefers tasks whose blocks it
+    stores (``task_queue.py``). Any node can get tasks that read files. Unless the client has
+    already found the files on that node, the node checks them first. If one is missing, the
+    attempt does not count, and the node gets no more such tasks.
+3.  **Divide.** An attempt releases its unprocessed records if slots are idle and it still has a
+    long way to go, if the records are slow, or if its node preempts it. Its task keeps the other
+    records. For idle slots, the released records are immediately split into long parts
+    (``task_divider.py``). Slow records are handed out in amounts that let all nodes finish at about
+    the same time (``task_sizer.py``). Other attempts at a divided task would exceed its new range,
+    so they are stopped. A task that has ever been committed is not divided again, so adjacent
+    ledger entries never overlap. If keys are slow and slots are free, the reduce phase restarts
+    with more tasks, provided that none of its tasks has finished. If backups are disabled (rule 8),
+    there are several reduce tasks per slot from the outset. If such a job starts small, a long
+    reduce attempt instead releases its unprocessed partitions, which become these tasks.
+4.  **Commit.** Only a task's first successful attempt counts. Reports about attempts that are not
+    in flight (duplicate, late or abandoned) are ignored. Committed results are written to the job's
+    ledger in the ring in batches (``commits.py``), before other nodes can observe anything that
+    depends on them, such as a reduce task that reads the output, or the job's outcome.
+5.  **Retry.** A permanent failure of an attempt fails the job. If the task itself caused any other
+    failure (user code raised, the worker died, or the attempt timed out), it is retried with record
+    tracing, preferably on another node, until retrying is futile or a bad input record is found
+    (``retries.py``). If the cause may be specific to the node, such as a missing package, the task
+    is tried on every other node before it fails. An output that omits records with unconfirmed
+    failures is held, and is committed only after probes on other nodes have confirmed those
+    failures (``bad_record_evidence.py``). An attempt that is lost for an external reason (its node
+    is gone or unresponsive, or a map output was unusable) is also retried, up to ``losses_max``
+    times. A rejected attempt does not count. The scheduler backs off from its node for a while, or
+    until the node reports free capacity.
+6.  **Lost output.** A map output is lost if its node is lost, or if a reduce attempt cannot fetch
+    or use it. If a reduce task still needs the output, the map task reruns, even in the middle of
+    the reduce phase. Committed reduce tasks stay committed. If fetches from a node fail repeatedly,
+    all of its outputs count as lost. A lost output is reused if a restarted node finds it on disk
+    (WorkRestored) before the task has produced a new one.
+7.  **Time out.** Every wait is bounded. An unresponsive node's attempts are lost after
+    ``node_silence_s_max``, and an attempt that is missing from its node's heartbeats is lost after
+    ``unlisted_s_max``. A job fails after ``no_node_s_max`` if no node accepts its tasks or can read
+    its input, but it keeps waiting for busy nodes. A job that has lost its last GPU node waits for
+    ``CUT_OFF_S_MAX``, so that the node can reboot. If an unresponsive node turns out to be merely
+    slow, the job's timeout grows to twice the observed silence.
+8.  **Speculate.** If slots are free and no task is waiting for them, a task that is much slower
+    than expected gets a backup attempt on another node, provided that the job and the cluster allow
+    it (``backups``). The first attempt to succeed wins, and the other one is stopped.
+9.  **Take over.** If the first event is TakenOver, the scheduler resumes another master's work:
+    the tasks in the stored ledger are committed, and the attempts that nodes are running are in
+    flight (``recovery.py``). Recorded failures still count, but loss counts restart from zero.
+10. **Own clock.** Timeouts only advance while the scheduler itself is running. A pause of its
+    process is mostly discounted, so that it does not conclude that all other nodes are dead.
+11. **Limit calls.** In a stage whose function has a concurrency limit, a rate limit or retries, an
+    attempt starts only with a quota (``call_stage.py``), and is never backed up or moved. If all
+    calls fail, the job fails (``circuit_breaker.py``). With ``calls_max``, calls are reserved in
+    the job's record before they are granted to an attempt (``call_budget.py``).
+12. **Stream.** If a client reads the last stage while it runs, output parts are published as soon
+    as they are final (``streaming.py``), and tasks start in input order. As in a loop, a failed
+    task fails the job only after all records before the failed one have been mapped.
+13. **Partial outputs.** If a stage with a concurrency limit streams, its attempts deliver partial
+    outputs while they run. After each one, the task is divided and committed, and the attempt
+    continues with the new task. An attempt counts as lost if its next output does not start at its
+    task's first record.
 
-The cost of an event does not grow with the number of tasks, with three exceptions: the end of all
-maps, the loss or return of a node, and the start of a reduce task (its message names every map
-output).
+The cost of handling an event is independent of the number of tasks, with three exceptions: the end
+of the map phase, the loss or return of a node, and the start of a reduce task (whose message lists
+every map output).
 """
 
 from __future__ import annotations
@@ -187,23 +192,23 @@ NO_TASKS = TaskQueue()
 
 
 class SchedulerLimits(Struct, frozen=True, kw_only=True):
-    """The limits and defaults that a node sets for the schedulers of all its jobs.
+    """The limits and defaults that a node applies to all of its job schedulers.
 
     Attributes:
-        attempts_max: how many attempts at a task can fail through their own fault.
-        timeout_s: the time limit of an attempt if the job sets none.
-        backups: whether to start lagging tasks a second time if the job does not say.
-        node_silence_s_max: how long a node with attempts can be silent.
+        attempts_max: maximum number of failed attempts per task, not counting lost attempts.
+        timeout_s: the default timeout of an attempt.
+        backups: whether stragglers get backup attempts by default.
+        node_silence_s_max: how long a node with attempts in flight can be unresponsive.
         no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
-        losses_max: how often a task can be lost without its own fault.
-        unlisted_s_max: how long a node can leave an attempt out of its heartbeats.
-        sources_per_event_max: how many map outputs the reduce tasks given out at one event can
-            name, if there are several tasks: naming them takes time. More tasks are given out when
-            the nodes answer.
-        allowance_lease_s: how long an attempt can use its share of the limits for calls without a
-            renewal; infinite in a script, which can keep the node's threads from running.
-        reaches_attempts: whether a running attempt can be told a new share; not on an engine.
-        replicas: the cluster's setting, which says which nodes hold a block.
+        losses_max: how many times a task can be lost for external reasons.
+        unlisted_s_max: how long an attempt can be missing from its node's heartbeats.
+        sources_per_event_max: soft limit on the total number of map outputs in the reduce tasks
+            that one event assigns, since listing them takes time. More tasks are assigned as the
+            nodes respond.
+        allowance_lease_s: how long an attempt's call quota is valid without renewal. Infinite in a
+            script, which can starve the embedded node's threads.
+        reaches_attempts: whether a running attempt can be sent a new quota. False on an engine.
+        replicas: the cluster's replication factor, which determines the nodes that store a block.
     """
 
     attempts_max: int
@@ -220,17 +225,18 @@ class SchedulerLimits(Struct, frozen=True, kw_only=True):
 
 
 class JobScheduler:
-    """The scheduler of one job. Attributes are for reading (tests, invariants), not for setting.
+    """The scheduler of one job. Its public attributes are read-only, for tests and invariant
+    checks.
 
     Args:
-        spec: the job.
-        epoch: this master's epoch in the job's record; it is part of its attempts' names.
-        now_s: the time of any clock that never runs backwards, the same one as for :meth:`handle`.
-        elapsed_s: how long earlier masters have had the job.
-        near: the node that gets the first task; None: different ones for different jobs.
-        stage: which stage of a pipeline the specification describes (``stages.py``).
-        timeline: that of the job's previous stage, to be continued.
-        had_gpus: whether the job has had a GPU node before this scheduler was created.
+        spec: the job's specification.
+        epoch: this master's epoch in the job's record. It is part of every attempt id.
+        now_s: the current time on a monotonic clock. :meth:`handle` must use the same clock.
+        elapsed_s: how long the job has already run under earlier masters.
+        near: the node that gets the first task. If None, the choice varies from job to job.
+        stage: the pipeline stage that the specification describes (``stages.py``).
+        timeline: the previous stage's timeline, which this scheduler extends.
+        had_gpus: whether the job had a GPU node before this scheduler was created.
     """
 
     def __init__(
@@ -261,7 +267,8 @@ class JobScheduler:
         self.commits = CommitBatcher()
         self.divider = TaskDivider(self.ledger)
         self.stream = PartStream(self.ledger, self.divider) if stage.streams else None
-        self.ending: JobEnd | None = None  # decided, but perhaps not written yet
+        # The job's outcome, once decided. It may not have been written yet.
+        self.ending: JobEnd | None = None
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage(stage.label, now_s)
 
@@ -296,17 +303,18 @@ class JobScheduler:
                 lease_s=limits.allowance_lease_s,
                 can_change=limits.reaches_attempts,
             )
-        self._input_figures: InputFigures | None = None  # None until the first call of figures()
+        self._input_figures: InputFigures | None = None  # computed lazily by figures()
         self._effects: list[SchedulerEffect] = []
         self._stall_timeout = StallTimeout(spec, limits.no_node_s_max, now_s, elapsed_s, had_gpus)
         self._silence_s_max = limits.node_silence_s_max
         self._real_s = now_s
-        self._now_s = now_s  # without the scheduler's own pauses: rule 10
+        # The scheduler's own clock, which excludes pauses of this process (rule 10).
+        self._now_s = now_s
 
     def handle(self, event: Event, now_s: float) -> tuple[SchedulerEffect, ...]:
-        """Handle an event. Returns what to do now, in this order.
+        """Handle an event, and return the effects to execute, in order.
 
-        Events can come late, repeatedly, in any order, and after the end.
+        Events can be late, duplicated or reordered, and can be received after the job has finished.
         """
         awake_s_max = self.limits.node_silence_s_max / 4
         self._now_s += min(max(0.0, now_s - self._real_s), awake_s_max)
@@ -346,10 +354,12 @@ class JobScheduler:
         if self.calls is not None and (failure := self.calls.verdict()) is not None:
             self._fail(failure)
         if self.ending is None:
-            # Look at all idle nodes only when something has changed, or at the next tick. Otherwise
-            # a thousand heartbeats a second would cause a thousand of these looks.
+            # Scan the idle nodes only after a change, or on the next tick. Otherwise, a thousand
+            # heartbeats per second would cause a thousand scans.
             if isinstance(event, AttemptTaken) and not event.behind_others:
-                if not self.ledger.maps_missing:  # there can be orders too long for one event
+                # The previous event may have hit sources_per_event_max, so assign more reduce
+                # tasks.
+                if not self.ledger.maps_missing:
                     self._assign()
             else:
                 self._advance(
@@ -368,7 +378,7 @@ class JobScheduler:
         return effects
 
     def progress(self, now_s: float) -> Progress:
-        """The job's progress. It never goes down."""
+        """Return the job's progress, which never decreases."""
         progress = self._progress.show(self.phase, self.ledger, now_s)
         if self.ending is not None:
             return progress
@@ -377,7 +387,7 @@ class JobScheduler:
 
     @property
     def parts_ready(self) -> int:
-        """How many parts a client can read before the end."""
+        """The number of output parts that a client can read while the job is running."""
         return 0 if self.stream is None else len(self.stream.ready)
 
     @property
@@ -391,7 +401,7 @@ class JobScheduler:
         return self.had_gpus and not self.nodes.slots_total and self.ending is None
 
     def figures(self) -> Figures:
-        """The cost of the committed tasks. Takes time in proportion to their number."""
+        """Return the metrics of the committed tasks. Takes linear time in the number of tasks."""
         if self._input_figures is None:
             self._input_figures = InputFigures.of(self.spec)
         figures = compute_figures(
@@ -412,10 +422,11 @@ class JobScheduler:
         self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
 
     def awake_time_s(self, now_s: float) -> float:
-        """Convert a time to the scheduler's own clock, which leaves out its pauses: rule 10."""
+        """Convert a time to the scheduler's own clock, which excludes process pauses (rule 10)."""
         return self._now_s + max(0.0, now_s - self._real_s)
 
     def _advance(self, backs_up: bool) -> None:
+        """Plan the next phase if it is due, then assign tasks or finish the job."""
         ledger = self.ledger
         slots = self.nodes.slots_total
         splits = self.spec.splits
@@ -443,7 +454,11 @@ class JobScheduler:
             self._end(JobPhase.DONE, parts=ledger.parts())
 
     def _on_taken_over(self, event: TakenOver) -> None:
-        """Rule 9. Restore attempts in flight first, so that no running task is given out again."""
+        """Resume a previous master's job (rule 9).
+
+        Running attempts are adopted before the queues are filled, so that no running task is
+        reassigned.
+        """
         self.nodes.update([node.for_job(self.spec.rules) for node in event.nodes], self._now_s)
         self._stall_timeout.note_nodes(self.nodes)
         if self.spec.splits:
@@ -472,7 +487,7 @@ class JobScheduler:
                 node.restored.setdefault(self.spec.job_id + name, True)
 
     def _reclaim_outputs(self) -> None:
-        """Rule 6. Let lost outputs count again that restarted nodes have."""
+        """Recommit the lost outputs that restarted nodes have found on disk (rule 6)."""
         if self.ending is not None or not (found := self._losses.found_again()):
             return
         for task, node in found:
@@ -481,7 +496,7 @@ class JobScheduler:
         self._fill_queues()
 
     def _fill_queues(self) -> None:
-        """Queue all tasks that have to be given out; last those whose outputs may come back."""
+        """Rebuild the queues of pending tasks. Tasks whose lost output may reappear go last."""
         maps = sorted(self.ledger.map_tasks(), key=lambda task: task.lost is not None)
         self.map_queue = TaskQueue(still_pending(maps))
         self.final_queue = TaskQueue(still_pending(self.ledger.finals_in_order()))
@@ -496,7 +511,7 @@ class JobScheduler:
     def _end(
         self, phase: JobPhase, parts: tuple[OutputPart, ...] = (), failure: Failure | None = None
     ) -> None:
-        """Decide the end. It is announced after it is written."""
+        """Decide the job's outcome, which is announced only after it has been written."""
         self._mark()
         self._progress.close(self._real_s)
         self.commits.ended()
@@ -504,19 +519,22 @@ class JobScheduler:
         if self.stream is not None and phase is JobPhase.FAILED:
             parts = self.ledger.parts()
         if secrets := self.spec.functions.secrets:
-            from map_reduce.scheduling.jobs import redaction  # late: few jobs hold a secret
+            # Imported lazily, because few jobs have secrets.
+            from map_reduce.scheduling.jobs import redaction
 
             failure = redaction.conceal_failure(failure, secrets)
             tally = redaction.conceal_tally(tally, secrets)
         progress = self._progress.show(phase, self.ledger, self._real_s)
         figures = self.figures()
         if failure is not None:
-            if self.calls is not None:  # the calls of unfinished tasks were paid too
+            # Include the calls of unfinished tasks, which were paid for too.
+            if self.calls is not None:
                 started = max(figures.calls_started, self.calls.progress().started)
                 figures = replace(figures, calls_started=started)
             needed_bytes = estimate_room(self.spec, figures, progress, self.limits.replicas)
             failure = job_failures.with_needed_room(failure, needed_bytes, figures.nodes)
-            # The items that this stage's own map tasks have kept can fail only in its reduce tasks.
+            # Items that this stage's map tasks kept from a bad record can only fail in its reduce
+            # tasks.
             upstream = tally if self.ledger.reduce_planned else self.ledger.stage.earlier
             failure = job_failures.with_separated_items(failure, upstream.separated)
         self.ending = JobEnd(
@@ -533,7 +551,7 @@ class JobScheduler:
         )
 
     def _commit(self) -> None:
-        """Start to write a batch, if one is due."""
+        """Start writing a batch to the stored ledger, if one is due."""
         if not self.phase.ended and self.commits.is_due(self.ledger, self.ending, self._now_s):
             self._effects.append(self.commits.batch(self.ledger, self.ending))
             if self.stream is not None:
@@ -574,15 +592,18 @@ class JobScheduler:
 
     @property
     def _waiting_tasks(self) -> int:
-        """How many map tasks wait. Those with slow records will be cut for all slots."""
+        """The number of waiting map tasks.
+
+        Tasks with slow records will be divided among all slots, so they count as at least one per
+        slot.
+        """
         waiting = len(self.map_queue)
         if waiting and (self.divider.sizer.is_heavy or (self.calls and self.calls.has_short_tasks)):
             return max(waiting, self.nodes.slots_total)
         return waiting
 
     def _back_up(self) -> None:
-        """Use free slots that no task waits for: move attempts that wait for slots of other nodes,
-        and start lagging tasks a second time."""
+        """Use idle slots: move queued attempts to them, and start backups for stragglers."""
         if self._queue is NO_TASKS:
             return  # reduce tasks cannot start yet
         free = self.nodes.with_room(readers_only=False, queueing=False)
@@ -593,7 +614,9 @@ class JobScheduler:
         for attempt, node in self.backups.to_move(self.attempts, kind, idle, self._now_s):
             if self.backups.on:
                 self._move(attempt, node, stop=True)
-            elif attempt.taken:  # it may have just begun, and nothing must run twice
+            # The attempt may just have started, and it must not run twice, so its node has to
+            # confirm the withdrawal.
+            elif attempt.taken:
                 self._effects.append(Withdraw(attempt.node.member, attempt.id))
         for task, node in self.backups.wanted(self.attempts, kind, idle, self._now_s):
             self._start(task, node)
@@ -608,7 +631,7 @@ class JobScheduler:
         self._move(attempt, choose_new_node(attempt, free, self._now_s), stop=False)
 
     def _move(self, attempt: Attempt, node: NodeState | None, stop: bool) -> None:
-        """Give the task of an attempt that waits to another node, or back to the queue."""
+        """Move a queued attempt's task to another node, or requeue it if ``node`` is None."""
         task = attempt.task
         task.moves += attempt.behind_others_s > 0
         task.withdrawn += 1
@@ -621,13 +644,14 @@ class JobScheduler:
 
     @property
     def _queue(self) -> TaskQueue:
-        """The tasks that can be given out now."""
+        """The queue of tasks that can be assigned now."""
         if self.ledger.maps_missing:
             return self.map_queue
         return self.final_queue if self.commits.maps_written else NO_TASKS
 
     def _start(self, task: Task, node: NodeState, openings: int = 1) -> None:
-        """Start an attempt. ``openings``: how many share the free limits for calls: rule 11."""
+        """Start an attempt. ``openings`` is how many new attempts share the free quota (rule
+        11)."""
         number = task.attempts_begun
         task.attempts_begun += 1
         index, first = task.place
@@ -640,7 +664,8 @@ class JobScheduler:
         if is_slow and self.stream and self.spec.cache is not None and isinstance(work, MapWork):
             work = replace(work, stores_soon=True)
         self._running.begin(id_, task, node, self.ledger.size_bytes(task), self._now_s)
-        # A long part has its share. The slots that are still idle wait for the parts of others.
+        # A long part is already sized for its slot. Any slots that are still idle will get the
+        # parts of other tasks.
         is_long_part = isinstance(task, MapTask) and task.patience_s is not None
         if (
             isinstance(work, MapWork | WholeWork)
@@ -655,21 +680,24 @@ class JobScheduler:
         self._effects.append(Start(node.member, id_, work, careful, self._skipping(task, node)))
 
     def _offer_slots(self, attempt: Attempt) -> bool:
-        """Rule 3. Note the attempt's share of idle slots. Returns whether it has to be told."""
+        """Update how many slots can share an attempt's work. Return whether to notify it (rule
+        3)."""
         before = attempt.slots_offered
         slots = self.divider.slots_for(attempt.task, self.nodes.slots_total)
-        # It never shrinks, or the parts of the first attempt would take the slots of the others.
+        # Never lower the offer, or the first attempt's parts would use up the slots that were
+        # offered to the other attempts.
         attempt.slots_offered = max(before, slots)
         return slots > 0 and not before
 
     def _skipping(self, task: Task, node: NodeState) -> Skipping | None:
-        """What the next attempt can skip, and whether it is a probe: rule 5."""
+        """Return which records the next attempt can skip, and whether it is a probe (rule 5)."""
         skipping = self.retry_policy.skipping(task, node)
         if skipping is None or not isinstance(task, MapTask):
             return skipping
         if task.held is not None:
             return Skipping(has_other_nodes=True, probe=task.held.unconfirmed.numbers)
-        # Managed calls have retries of their own, and a group does not number its records.
+        # Calls with limits have their own retries, and the records of a split group are not
+        # numbered.
         can_probe = self.calls is None and not isinstance(self.spec.splits[task.index], SplitGroup)
         return replace(skipping, keeps_output=can_probe)
 
@@ -685,15 +713,14 @@ class JobScheduler:
                 self._divide(attempt, event.rest)
 
     def _divide(self, attempt: Attempt, rest: Rest) -> bool:
-        """Move some of an attempt's input records to a new task. Returns whether it is still of
-        use."""
+        """Move an attempt's released records to a new task. Return whether it should continue."""
         task = attempt.task
         if not isinstance(task, MapTask) or task.settled or rest.first <= task.first:
             self._drop(attempt, stop=True)
             self._back_to_pending(task)
             return False
         if (end := task.end) is not None and rest.first >= end:
-            return True  # already known
+            return True  # The task already ends at or before this record.
         for other in task.attempts:
             if other is not attempt:
                 self._drop(other, stop=True)
@@ -703,8 +730,11 @@ class JobScheduler:
         return True
 
     def _divide_reduce(self, attempt: Attempt, task: ReduceTask, last: int) -> bool:
-        """Let a task end before the same partition as its attempt. Returns whether the attempt is
-        still of use: one of an earlier master can have partitions that other tasks have by now."""
+        """Truncate a reduce task at the partition where its attempt will stop.
+
+        Return whether the attempt should continue. An attempt that was started by an earlier master
+        can cover partitions that now belong to other tasks.
+        """
         if not task.first < last <= task.last:
             self._drop(attempt, stop=True)
             self._back_to_pending(task)
@@ -717,7 +747,7 @@ class JobScheduler:
         return True
 
     def _repartition_reduce(self, task: Task) -> None:
-        """Start the reduce over with more tasks, if there are slots for them: rule 3."""
+        """Restart the reduce phase with more tasks, if there are free slots for them (rule 3)."""
         if not self.backups.on or not self.nodes.with_room(readers_only=False, queueing=False):
             return
         if isinstance(task, MapTask):
@@ -745,7 +775,7 @@ class JobScheduler:
             self._running.behind_others(attempt, self._now_s)
 
     def _waits_behind_others(self, member: Member) -> bool:
-        """Whether the node has just said that an attempt waits behind other jobs."""
+        """Return whether a node has just reported an attempt that is queued behind other jobs."""
         node = self.nodes.get(member)
         waiting = () if node is None else node.attempts.values()
         return any(attempt.behind_others_s == self._now_s for attempt in waiting)
@@ -829,7 +859,7 @@ class JobScheduler:
             self._on_attempt_failed(attempt, Failed(failure, retry=True))
 
     def _on_files_lacking(self, attempt: Attempt) -> None:
-        """Rule 2. Leave this task, and all others that read files, to other nodes."""
+        """Requeue an attempt's task, and send its node no more tasks that read files (rule 2)."""
         attempt.node.reader = False
         attempt.task.withdrawn += 1
         if self.calls is not None:
@@ -839,7 +869,7 @@ class JobScheduler:
         self._back_to_pending(attempt.task)
 
     def _hold(self, held: HeldOutput) -> None:
-        """Rule 5. Keep an unconfirmed output if probes can confirm it. Else its attempt fails."""
+        """Hold an unconfirmed output for probing, or fail the attempt if it cannot be (rule 5)."""
         task = held.attempt.task
         failed = held.unconfirmed.failed
         after = task.evidence.after(held.attempt.node.member, failed.doubtful, failed.is_local)
@@ -851,7 +881,10 @@ class JobScheduler:
         self._release_or_probe(task, held)
 
     def _on_probe_ended(self, probe: Attempt, outcome: Outcome) -> None:
-        """Rule 5. A probe without a held output was started by an earlier master."""
+        """Handle the outcome of a probe (rule 5).
+
+        If the task has no held output, the probe was started by an earlier master.
+        """
         task = probe.task
         held = probe.task.held
         self._drop(probe, is_over=True)
@@ -870,7 +903,8 @@ class JobScheduler:
             self._start(task, probe.node)
 
     def _release_or_probe(self, task: Task, held: HeldOutput) -> None:
-        """Make a held output count if it is confirmed and still there. Else queue its task."""
+        """Commit a held output if it is confirmed and still available. Otherwise requeue its
+        task."""
         if task.evidence.confirmed.issuperset(held.doubtful):
             task.held, node = None, held.attempt.node
             if self.nodes.get(node.member) is node and self.ledger.fits(task, held.output):
@@ -883,7 +917,8 @@ class JobScheduler:
             self._drop(attempt, stop=True)
 
     def _on_pieces(self, event: PiecesMade | AttemptEnded) -> Attempt | None:
-        """Rule 13. Commit the new pieces of a report. Returns its attempt, if that is in flight."""
+        """Commit a report's new partial outputs (rule 13). Return its attempt if still in
+        flight."""
         if (attempt := self._running.find(event.attempt, event.node)) is None:
             return None
         self._note_alive(attempt.node)
@@ -902,7 +937,7 @@ class JobScheduler:
         return attempt
 
     def _accept(self, task: Task, attempt: Attempt, output: MapOutput | ReduceOutput) -> None:
-        """Rule 4. Make an attempt's output count for a task."""
+        """Commit an attempt's output as the result of a task (rule 4)."""
         winner = replace(attempt.id, first=task.place[1])
         done = self.ledger.commit(task, winner, attempt.node.member, output)
         if isinstance(done, MapTask):
@@ -933,7 +968,7 @@ class JobScheduler:
             self._fail(failure)
 
     def _give_up_from(self, task: MapTask) -> None:
-        """Give up this task and all later ones: rule 12."""
+        """Abandon this task and all tasks with later input (rule 12)."""
         for attempt in list(self.attempts.values()):
             if attempt.task.place >= task.place:
                 self._drop(attempt, stop=True)
@@ -948,7 +983,8 @@ class JobScheduler:
             for attempt in list(node.attempts.values()):
                 self._lose(attempt, f"{node.member} is gone", stop=False)
             self._lose_outputs(node, list(node.outputs))
-        if gone:  # a node can be back at another address before it is missed
+        # A node can reappear at a new address before its old address is reported as gone.
+        if gone:
             self._reclaim_outputs()
         if not slots_before and self.nodes.slots_total:
             self._stall_timeout.served(self._now_s)
@@ -967,7 +1003,7 @@ class JobScheduler:
         for attempt in self.attempts.values():
             if attempt.taken and self._offer_slots(attempt):
                 self._effects.append(Share(attempt.node.member, attempt.id))
-        # A batch that cannot be written is a problem of the ledger, not of a node.
+        # If a commit is stuck, the problem is the ledger's storage, so do not blame the nodes.
         at_work = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()
         )
@@ -976,7 +1012,7 @@ class JobScheduler:
             self._fail(failure)
 
     def _on_sources_lost(self, attempt: Attempt, sources: Sequence[Source]) -> None:
-        """A reduce attempt could not fetch or use these map outputs."""
+        """Handle a reduce attempt that could not fetch or use these map outputs."""
         self._count_loss(attempt.task, self._losses.note_lost_sources(attempt, sources))
         self._back_to_pending(attempt.task)
         for node, tasks in self._losses.unusable(sources):
@@ -984,13 +1020,14 @@ class JobScheduler:
         self._reclaim_outputs()
 
     def _lose_outputs(self, node: NodeState, tasks: Iterable[MapTask]) -> None:
-        """Give up these outputs of a node, and make those again that are still needed."""
+        """Mark these outputs of a node as lost, and requeue the tasks that are still needed."""
         for task in self._losses.give_up(node, tasks):
             self._count_loss(task, f"its output on {node.member} is lost")
-            self.map_queue.add(task)  # last, since its node may come back with the output
+            # Queue the task last, since its node may come back with the output.
+            self.map_queue.add(task)
 
     def _lose(self, attempt: Attempt, why: str, stop: bool) -> None:
-        """Give up an attempt that is lost without its own fault."""
+        """Abandon an attempt that was lost for an external reason, and requeue its task."""
         if self.ending is not None:
             return
         self._progress.attempts_failed += 1
@@ -1003,13 +1040,16 @@ class JobScheduler:
             self._fail(failure)
 
     def _note_alive(self, node: NodeState) -> None:
-        """Note that a node accepted or ended an attempt, or would accept one, so it works."""
+        """Record that a node is healthy: it accepted or finished an attempt, or has capacity."""
         self._note_heard(node)
         self._stall_timeout.served(self._now_s)
         node.refusals = 0
 
     def _note_heard(self, node: NodeState) -> None:
-        """Rule 7. If the node was given up for its silence, wait longer for all from now on."""
+        """Record that a message was received from a node.
+
+        If the node had timed out, it was merely slow, so raise the timeout for all nodes (rule 7).
+        """
         if node.silent_since_s is not None:
             longest_s = TASKS_SILENT_TIMES_MAX * self.limits.node_silence_s_max
             needed_s = min(2 * (self._now_s - node.silent_since_s), longest_s)
@@ -1020,8 +1060,12 @@ class JobScheduler:
     def _drop(
         self, attempt: Attempt, stop: bool = False, kind: str = "stopped", is_over: bool = False
     ) -> None:
-        """Remove an attempt from those in flight. ``kind``: see Span; "" if it never ran.
-        ``is_over``: its node has said that it does not run."""
+        """Remove an attempt from the set of attempts in flight.
+
+        Args:
+            kind: the attempt's ``Span`` kind in the timeline, or "" if it never ran.
+            is_over: whether its node has confirmed that it is not running.
+        """
         if self.calls is not None:
             self.calls.end(attempt, self._now_s, may_run=not is_over)
         if kind and not attempt.waits:
@@ -1039,6 +1083,6 @@ class JobScheduler:
         queue.put_back(task, in_order=self.stream is not None)
 
     def _stop_unwanted(self, attempt_id: AttemptId, member: Member) -> None:
-        """Stop an attempt that is not needed, unless its output counts."""
+        """Stop an attempt that is no longer needed, unless it is its task's winner."""
         if attempt_id.job_id == self.spec.job_id and not self.ledger.is_winner(attempt_id):
             self._effects.append(Stop(member, attempt_id))

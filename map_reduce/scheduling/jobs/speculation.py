@@ -1,24 +1,23 @@
 """Decides when a slow attempt gets a backup on another node.
 
-A task on a slow node delays the whole job once all others are done. So nodes with free
-slots that no task waits for get *backup attempts* at tasks that lag (Dean and Ghemawat 2004,
-section 3.6). As in LATE (Zaharia et al. 2008), an attempt is judged by the time that it still
-needs, not by its progress::
+Once all other tasks are done, a task on a slow node delays the whole job. Idle slots therefore run
+*backup attempts* for such stragglers (Dean and Ghemawat 2004, section 3.6). As in LATE (Zaharia et
+al. 2008), an attempt is judged by its estimated remaining time, not by its progress::
 
-    expected    the time for a task of this size, from the last committed tasks: their
-                median time, or median time per byte times the size, whichever is longer
-    left        elapsed * (1 - progress) / progress, progress being the share of bytes that is
-                done; if it has not grown for a while, half of the elapsed time
+    expected    the duration of a task of this size, based on recently committed tasks: their
+                median duration, or the size times their median time per byte if that is longer
+    left        elapsed * (1 - progress) / progress, where progress is the fraction of bytes
+                processed; half of the elapsed time if progress has stalled
 
-An attempt lags if ``left`` is well over ``expected``: then a new attempt will probably end first.
-If no task is committed yet, as in a job with a single task, an attempt lags after half of its time
-limit.
+An attempt is a straggler if ``left`` is well above ``expected``, so that a new attempt would
+probably finish first. If no task has been committed yet, as in a job with a single task, an attempt
+becomes a straggler after half of its timeout.
 
-An attempt that still waits for a slot of its node is not backed up but moved. If other jobs have
-these slots, the node says so. Then the attempt goes on to the next node that may be idle, first a
-few times at once, later less and less often. A backup runs on another node than the first attempt,
-and never on a node that has been slow itself. A task has at most two attempts at a time, and
-backups use at most a quarter of the slots.
+An attempt that is still queued on its node is moved rather than backed up. A node reports when
+other jobs occupy its slots. The attempt then moves to the next node that may be idle: immediately
+for the first few moves, and then with exponential backoff. A backup never runs on the same node as
+the original attempt, or on a node that has been slow itself. A task has at most two concurrent
+attempts, and backups use at most a quarter of the slots.
 """
 
 from __future__ import annotations
@@ -33,26 +32,27 @@ from map_reduce.messages import AttemptId
 from map_reduce.scheduling.jobs.tasks import Attempt, NodeState, Task
 
 BACKUP_AFTER_S_MIN = 1.0
-"""Shorter attempts get no backup: it would not be worth it."""
+"""Minimum time that an attempt must run before a backup is worthwhile."""
 
 MOVE_AFTER_S = 1.0
 """How long an attempt waits for a slot of its node before it moves to an idle node."""
 
 MOVES_AT_ONCE = 4
+"""How many times a task that is queued behind other jobs moves without any delay."""
 
 MOVE_AFTER_S_MAX = 16.0
-"""Behind other jobs, an attempt moves this often without a pause, then after at most this pause."""
+"""Maximum delay before moving a task that is queued behind other jobs."""
 
 MARGIN = 1.2
-"""An attempt lags if it needs this many times the time of a new one, including its start."""
+"""A straggler's remaining time exceeds a new attempt's duration and startup by this factor."""
 
 START_S = 0.5
 
 PROGRESS_MIN = 0.05
-"""Smaller progress predicts nothing."""
+"""Minimum progress from which an attempt's remaining time can be extrapolated."""
 
 SLOTS_SHARE = 0.25
-"""The largest share of all slots for backups, but at least two slots."""
+"""Maximum fraction of the slots that backups can use. Two backups are always allowed."""
 
 TIMEOUT_SHARE = 0.5
 SIZES_KEPT_MAX = 501
@@ -60,15 +60,16 @@ LAG_WEIGHT = 0.5
 
 
 class TaskTimes:
-    """How long the tasks of one phase take, from the last committed ones."""
+    """Estimates the duration of a phase's tasks from its most recently committed tasks."""
 
     def __init__(self) -> None:
-        self._last: deque[tuple[float, float]] = deque()  # s, s per byte
-        self._seconds: list[float] = []  # of the last ones, kept sorted for the median
+        self._last: deque[tuple[float, float]] = deque()  # (seconds, seconds per byte)
+        # The same values as in _last, but sorted, so that the medians are cheap to compute.
+        self._seconds: list[float] = []
         self._rates: list[float] = []
 
     def note(self, node: NodeState, seconds: float, size_bytes: int) -> None:
-        """Note how long a committed task of this size has taken on the node."""
+        """Record the duration of a committed task, and update its node's slowness estimate."""
         expected_s = self.expected_s(size_bytes)
         if expected_s:
             node.lag += LAG_WEIGHT * (seconds / expected_s - node.lag)
@@ -81,7 +82,7 @@ class TaskTimes:
         insort(self._rates, rate)
 
     def expected_s(self, size_bytes: int) -> float | None:
-        """The expected time for a task of this size, or None if no task is committed."""
+        """Return the expected duration for this input size, or None before the first commit."""
         if not self._last:
             return None
         return max(_median(self._seconds), _median(self._rates) * size_bytes)
@@ -93,18 +94,18 @@ def _median(ordered: list[float]) -> float:
 
 
 class IdleNodes(NamedTuple):
-    """Nodes with a free slot that no task waits for, and the number of all nodes' slots."""
+    """The nodes with a free slot that no waiting task can use, and the job's total slot count."""
 
     nodes: list[NodeState]
     slots_total: int
 
 
 class BackupPolicy:
-    """Chooses which backups to start now.
+    """Chooses which attempts to back up or move to an idle node.
 
     Args:
-        timeout_s: the time limit of attempts.
-        on: False: never start any.
+        timeout_s: the timeout of an attempt.
+        on: whether backups are enabled.
     """
 
     def __init__(self, timeout_s: float, on: bool) -> None:
@@ -117,15 +118,17 @@ class BackupPolicy:
         times.note(attempt.node, now_s - attempt.since_s, attempt.size_bytes)
 
     def expected_s(self, attempt: Attempt) -> float | None:
-        """The expected time for an attempt of its phase and size, or None if none was committed."""
+        """Return an attempt's expected duration, or None if its phase has no commits yet."""
         times = self._times.get(attempt.task.phase)
         return None if times is None else times.expected_s(attempt.size_bytes)
 
     def wanted(
         self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: IdleNodes, now_s: float
     ) -> Iterator[tuple[Task, NodeState]]:
-        """Yield tasks of a kind to start a second time, each with its node. The caller must start
-        each one before it asks for the next."""
+        """Yield a (task, node) pair for each backup to start, for tasks of type ``kind``.
+
+        The caller must start each backup before requesting the next one.
+        """
         room = backups_max(idle.slots_total) - sum(other.backup for other in attempts.values())
         if not self.on or room <= 0:
             return
@@ -145,8 +148,10 @@ class BackupPolicy:
     def to_move(
         self, attempts: Mapping[AttemptId, Attempt], kind: type[Task], idle: IdleNodes, now_s: float
     ) -> Iterator[tuple[Attempt, NodeState]]:
-        """Yield attempts that wait for a slot while another node is idle, each with that node. As
-        in :meth:`wanted`, one after another."""
+        """Yield an (attempt, node) pair for each queued attempt that should move to an idle node.
+
+        The caller must handle each pair before requesting the next one.
+        """
         for attempt in [other for other in attempts.values() if other.is_queued]:
             too_early = now_s - attempt.since_s < move_after_s(attempt, now_s)
             if too_early or len(attempt.task.attempts) > 1 or not isinstance(attempt.task, kind):
@@ -156,7 +161,7 @@ class BackupPolicy:
                 yield attempt, node
 
     def _lagging(self, attempts: list[Attempt], now_s: float) -> list[Attempt]:
-        """The lagging attempts, the one that needs longest first."""
+        """Return the stragglers among the attempts, longest remaining time first."""
         lags = []
         for attempt in attempts:
             if lag := lag_s(attempt, self.expected_s(attempt), self._timeout_s, now_s):
@@ -166,22 +171,23 @@ class BackupPolicy:
 
 
 def backups_max(slots: int) -> int:
-    """How many backups can be in flight at a time."""
+    """Return the maximum number of concurrent backup attempts."""
     return max(2, int(slots * SLOTS_SHARE))
 
 
 def move_after_s(attempt: Attempt, now_s: float) -> float:
-    """How long an attempt waits for a slot before it moves."""
+    """Return how long an attempt should stay queued before it moves to another node."""
     if not attempt.behind_others_s:
         return MOVE_AFTER_S
     if attempt.behind_others_s < now_s:
-        return math.inf  # it may have started since
+        # The node's report is not current, so the attempt may have started since.
+        return math.inf
     pauses = attempt.task.moves - MOVES_AT_ONCE
     return 0.0 if pauses < 0 else min(MOVE_AFTER_S_MAX, MOVE_AFTER_S * 2.0 ** min(pauses, 16))
 
 
 def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: float) -> float:
-    """The seconds that a lagging attempt still needs, or 0.0 if it does not lag."""
+    """Return a straggler's estimated remaining time, or 0.0 if the attempt is not a straggler."""
     elapsed_s = now_s - attempt.since_s
     if elapsed_s < BACKUP_AFTER_S_MIN:
         return 0.0
@@ -198,12 +204,12 @@ def lag_s(attempt: Attempt, expected_s: float | None, timeout_s: float, now_s: f
 
 
 def choose_new_node(attempt: Attempt, free: Iterable[NodeState], now_s: float) -> NodeState | None:
-    """The node with a free slot to which this waiting attempt should move, or None."""
+    """Return the idle node to which a queued attempt should move, or None."""
     return choose_backup_node(attempt, (node for node in free if node.taken_until_s <= now_s))
 
 
 def choose_backup_node(attempt: Attempt, free: Iterable[NodeState]) -> NodeState | None:
-    """The node with a free slot that should run a backup of this attempt, or None."""
+    """Return the idle node that should run a backup of an attempt, or None."""
     task = attempt.task
     fit = (
         node

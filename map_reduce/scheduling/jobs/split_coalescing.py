@@ -1,4 +1,4 @@
-"""Joins neighbouring stored parts into larger splits, in the same way on every master."""
+"""Joins adjacent stored parts into larger splits, with the same result on every master."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from map_reduce.scheduling.jobs.partitioning import split_bytes_for
 
 JOINED_INLINE_BYTES_MAX = 256 << 10
 JOINED_PARTS_MAX = 1000
-"""Inline parts, and the names of the others, are in each order."""
+"""Maximum number of parts in a joined split.
+
+Every message that starts an attempt contains the inline parts, and the names of all other parts.
+"""
 
 
 def join_stored_inputs(
     stage: Stage, inputs: Sequence[tuple[Split, ...]], splits: int
 ) -> list[tuple[Split, ...]]:
-    """Return the inputs of a stage, with the parts of earlier stages joined into splits that are
-    sized to give about ``splits`` in total."""
+    """Join the parts that a stage reads from earlier stages into about ``splits`` splits in all."""
     usual_bytes = split_bytes_for(sum(map(get_split_bytes, chain.from_iterable(inputs))), splits)
-    bytes_max = usual_bytes * 3 // 2  # as for files
+    # Allow 50 % more than the target size, as for splits of files.
+    bytes_max = usual_bytes * 3 // 2
     return [
         tuple(join_splits(cast("Sequence[PartItems]", own), bytes_max)) if read.stage else own
         for read, own in zip(stage.inputs, inputs, strict=True)
@@ -30,14 +33,14 @@ def join_stored_inputs(
 
 
 def join_kept_parts(splits: Sequence[Split], bytes_max: int) -> tuple[Split, ...]:
-    """Join the small parts of an earlier job. At least two splits stay, as for a short list."""
+    """Join an earlier job's small parts. As with a short list, at least two splits remain."""
     sizes = [*map(get_split_bytes, splits)]
     about_half = (sum(sizes) + max(sizes, default=0)) // 2
     return tuple(join_splits(cast("Sequence[PartItems]", splits), min(bytes_max, about_half)))
 
 
 def join_splits(splits: Iterable[PartItems], bytes_max: int) -> Iterator[PartItems]:
-    """Join neighbouring splits of items, as far as ``bytes_max`` and the limits permit."""
+    """Join adjacent splits, up to ``bytes_max`` and the limits on inline size and part count."""
     group: list[PartItems] = []
     size_bytes = inline_bytes = 0
     for split in splits:

@@ -1,13 +1,13 @@
-"""Lets neighbouring splits share a task if the cache has their whole output, and that is small.
+"""Groups adjacent splits into one task if their output is small and fully cached.
 
-A job with a cache has many small splits, so that a change affects few of them. Copying an entry
-takes far less time than a task does, so a later run maps them in groups::
+A cached job has many small splits, so that a change invalidates few of them. Copying a cache entry
+takes far less time than the overhead of a task, so a rerun processes cached splits in groups::
 
     splits   │ a │ b │ c │ new │ d │ e │
     tasks    │ a   b   c │ new │ d   e │
 
-Each split keeps its key. A split that has to be mapped stays alone, since it may take hours. The
-groups follow from the job's specification, so all masters make the same.
+Each split keeps its cache key. An uncached split is never grouped, since it may take hours. The
+groups are derived from the job's specification, so every master creates the same ones.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ from map_reduce.messages.splits import SplitGroup
 from map_reduce.scheduling.jobs.tasks import StageTasks
 
 SPLITS_MAX = 64
-"""A node fetches their entries one after another."""
+"""Maximum number of splits per group. A node fetches their cache entries sequentially."""
 
 GROUP_BYTES_MAX = 256 << 10
-"""Of the entries, and of the splits as they are sent to the node."""
+"""Maximum total size of a group's cache entries and serialized splits."""
 
 
 def group_cached_splits(spec: JobSpec, stage: StageTasks) -> tuple[JobSpec, StageTasks]:
-    """Return a stage in which groups take the place of their splits."""
+    """Return a stage's specification and properties, with cached splits replaced by groups."""
     assert spec.cache is not None
     splits: list[Split] = []
     reads = {(read.stage, read.input): read for read in spec.cache.inputs}
-    starts: list[int] = []  # of each task, among the splits that the stage had
+    # For each new task, the original index of its first split.
+    starts: list[int] = []
     for number, (start, end) in enumerate(pairwise((0, *(stage.input_ends or [len(spec.splits)])))):
         own = spec.splits[start:end]
         read = reads.get((stage.number, number))
@@ -61,7 +62,7 @@ def group_cached_splits(spec: JobSpec, stage: StageTasks) -> tuple[JobSpec, Stag
 def _find_groups(
     splits: Sequence[Split], cached: Sequence[CachedSplit | None], input_ends: Sequence[int]
 ) -> Iterator[range]:
-    """Yield the numbers of each task's splits. No task has splits of two inputs."""
+    """Yield the range of split indices for each task. A range never spans two inputs."""
     start = total_bytes = 0
     for number, size_bytes in enumerate(map(_measure, splits, cached)):
         total_bytes += size_bytes
@@ -75,7 +76,10 @@ def _find_groups(
 
 
 def _measure(split: Split, cached: CachedSplit | None) -> int:
-    """Return the bytes that a split adds to a group; too many, unless one entry has its output."""
+    """Return the number of bytes that a split adds to a group.
+
+    Unless a single cache entry holds the split's entire output, the result exceeds the group limit.
+    """
     if cached is None or [(each.first, each.last) for each in cached.ranges] != [(0, None)]:
         return GROUP_BYTES_MAX + 1
     block = get_split_block(split)

@@ -1,6 +1,6 @@
-"""Adds the progress and the metrics of a job's stages up to those of the job.
+"""Aggregates the progress and metrics of a job's stages into totals for the whole job.
 
-Only the job's sources count as its input, and not the data that its stages pass on.
+Only the job's sources count as its input. Data that is passed between stages does not.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from map_reduce.scheduling.jobs.stored_state import JobEnd
 
 
 class InputSize(NamedTuple):
-    """The size of the input that a stage has from earlier stages."""
+    """The size of the input that a stage reads from earlier stages."""
 
     records: int = 0
     size_bytes: int = 0
@@ -36,7 +36,7 @@ class InputSize(NamedTuple):
 
 
 def summarize(stage: Stage, progress: Progress, ending: JobEnd | None) -> StageProgress:
-    """Describe a stage by its own progress, and by its end if it has ended."""
+    """Summarize a stage, given its own progress and, if it has finished, its outcome."""
     tasks_total = progress.map_tasks_total + progress.reduce_tasks_total
     only_maps = stage.is_map_only and progress.phase != "done"
     return StageProgress(
@@ -56,7 +56,7 @@ def summarize(stage: Stage, progress: Progress, ending: JobEnd | None) -> StageP
 def add_progress(
     earlier: Progress, current: Progress, stored: InputSize, input_bytes_total: int
 ) -> Progress:
-    """Add the progress of the current stage to that of all earlier ones."""
+    """Add the current stage's progress to the total progress of the earlier stages."""
     input_bytes = earlier.input_bytes_done + max(0, current.input_bytes_done - stored.size_bytes)
     return Progress(
         phase=current.phase,
@@ -76,7 +76,7 @@ def add_progress(
 
 
 def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figures:
-    """Add the metrics of the current stage to those of all earlier ones. Most are plain sums."""
+    """Add the current stage's metrics to the earlier stages' totals. Most are simply summed."""
     fullest = max(earlier, current, key=lambda figures: figures.stored_bytes)
     sums: Iterable[Any] = (
         _merge(one, other) if isinstance(one, Spread) else one + other
@@ -95,7 +95,7 @@ def add_figures(earlier: Figures, current: Figures, stored: InputSize) -> Figure
 
 
 def _merge(one: Spread, other: Spread) -> Spread:
-    """Merge two distributions. The median is that of the one with the larger sum."""
+    """Merge two distributions. The median is taken from the distribution with the larger sum."""
     if not (one.total and other.total):
         return one if one.total else other
     median = one.median if one.total > other.total else other.median

@@ -1,28 +1,28 @@
-"""Leads a job through its stages.
+"""Runs the stages of a job in sequence.
 
-Each stage is scheduled like a job of its own. Its splits are those of the job's sources and the
-parts that earlier stages have written::
+Each stage is scheduled like a separate job. Its splits come from the job's sources and from the
+output parts of earlier stages::
 
     stage 1 ── JobScheduler ──▶ StageEnd ─┐ in the job's record
     stage 2 ── JobScheduler ──▶ StageEnd ─┤
     stage 3 ── JobScheduler ──────────────┴─▶ JobEnd
 
-A stage begins when the end of the previous one is in the job's record. Everything about it follows
-from the specification and these ends. So a master that takes the job over arrives at the same
-tasks, and continues them as it would in any job.
+A stage starts once the previous stage's ``StageEnd`` is in the job's record. The stage is fully
+determined by the specification and the earlier ``StageEnd`` values, so a master that takes over
+derives the same tasks, and resumes them as it would in any job.
 
-A stage that comes from the cache has no splits, so it ends at once, with the stored output.
+A cached stage has no splits, so it finishes immediately with the stored output.
 
 An engine can lose the output of stages (``engines/stage_parts.py``). The job then *restarts*: it
-goes back to its *checkpoint*, and drops the ends of all stages after it. So no task reads outputs
-of two runs of a stage. The checkpoint is the end of the last stage with calls, which must not be
-repeated, or else the job's beginning. The script keeps the outputs that are read during or after
-such a stage. After a restart it keeps all outputs, so a job restarts only once.
+rolls back to its *checkpoint*, and discards the results of all later stages, so that no task mixes
+outputs from two runs of a stage. The checkpoint is the end of the last stage with calls, which must
+not be repeated, or else the start of the job. Outputs that are read during or after such a stage
+are stored in the script. After a restart, all outputs are, so a job restarts at most once.
 
-A job cannot restart after a client has read parts of its stream. So if it is started for a loop,
-the script also keeps the input of the stage that streams.
+A job cannot restart after a client has read part of its stream. If the job was started for a loop,
+the script therefore also stores the input of the streaming stage.
 
-A job without a plan is a single stage with the number 0.
+A job without a plan consists of a single stage, numbered 0.
 """
 
 from __future__ import annotations
@@ -67,23 +67,23 @@ BROADCAST_BYTES_MAX = 64 << 20
 """Maximum size of a broadcast, which every node fetches and every worker unpickles."""
 
 BROADCAST_MEMORY_SHARE = 0.25
-"""The share of a worker's memory for data that one broadcast can take."""
+"""Maximum fraction of a worker's data memory that one broadcast can use."""
 
 TABLE_BYTES_PER_BYTE = 6
-"""Approximate memory of a table of Python objects, for each byte of their pickles."""
+"""Approximate memory usage of a table of Python objects, per byte of pickled data."""
 
 TABLE_BYTES_PER_ITEM = 250
-"""Approximate further memory of such a table, for each item."""
+"""Approximate additional memory usage of a table of Python objects, per item."""
 
 SAMPLES_MAX = 256
-"""Approximate maximum number of a stage's tasks whose samples are kept."""
+"""Approximate maximum number of task samples to keep per stage."""
 
 
 class StageSequence:
-    """The stages of one job, and the ends of those that are done.
+    """The stages of one job, and the results of the stages that have finished.
 
     Attributes:
-        restarts: how often the job has gone back to its checkpoint.
+        restarts: how many times the job has rolled back to its checkpoint.
     """
 
     def __init__(self, spec: JobSpec, *, is_on_engine: bool = False) -> None:
@@ -93,7 +93,8 @@ class StageSequence:
         self._stages: tuple[Stage, ...] = () if spec.plan is None else spec.plan.stages
         self._ends: list[StageEnd] = []
         self._refs: list[BlockRef] = []
-        self._stored_input = stage_totals.InputSize()  # of the current stage
+        # Size of the input that the current stage reads from earlier stages.
+        self._stored_input = stage_totals.InputSize()
         cached = () if spec.cache is None else spec.cache.stages
         self._cached = {stage.number: stage for stage in cached}
 
@@ -104,12 +105,12 @@ class StageSequence:
 
     @property
     def _is_hidden(self) -> bool:
-        """Whether people see only the job."""
+        """Whether users see only the job as a whole, and not its stages."""
         return self._spec.plan is None or self._spec.plan.is_hidden
 
     @property
     def _label(self) -> int:
-        """The number under which people see the current stage; skipped ones do not count."""
+        """The current stage's number as shown to users, which does not count skipped stages."""
         skipped = sum(end.summary.phase == "skipped" for end in self._ends)
         return 0 if self._is_hidden else self.number - skipped
 
@@ -119,26 +120,26 @@ class StageSequence:
 
     @property
     def is_last(self) -> bool:
-        """Whether the end of the current stage is that of the job."""
+        """Whether the current stage is the job's last."""
         return self.number == len(self._stages)
 
     @property
     def elapsed_s(self) -> float:
-        """How long the stages that are done have taken."""
+        """The total duration of the finished stages."""
         return self._ends[-1].progress.elapsed_s if self._ends else 0.0
 
     def advance(self, end: StageEnd, ref: BlockRef) -> None:
-        """Go on to the next stage. ``ref`` is the block with the end of the current one."""
+        """Advance to the next stage. ``ref`` is the block in which ``end`` is stored."""
         self._ends.append(end)
         self._refs.append(ref)
 
     def needs_restart(self, ending: JobEnd) -> bool:
-        """Whether the current stage has failed because the engine has lost some of its input."""
+        """Return whether the job should restart because the engine lost this stage's input."""
         is_lost = ending.failure is not None and ending.failure.kind == BlockMissingError.__name__
         return is_lost and self._can_restart and self._is_repeatable(self._current)
 
     def restart(self) -> None:
-        """Go back to the first stage after the checkpoint."""
+        """Roll back to the first stage after the checkpoint."""
         checkpoint = self._checkpoint
         del self._ends[checkpoint:], self._refs[checkpoint:]
         self.restarts += 1
@@ -155,11 +156,12 @@ class StageSequence:
 
     @property
     def _is_kept_in_script(self) -> bool:
-        """Whether the current stage runs on an engine that must not lose its output."""
+        """Whether the stage's output must be stored in the script, so no engine can lose it."""
         if not self._can_restart:
             return self._is_on_engine
         rest = self._stages[len(self._ends) :]
-        # From the first stage that cannot be repeated on, a restart cannot replace lost input.
+        # Starting with the first stage that cannot be repeated, a restart cannot recompute lost
+        # input.
         readers = [*dropwhile(self._is_repeatable, rest)]
         return self._current.calls is not None or self.number in _list_read_stages(readers)
 
@@ -168,14 +170,14 @@ class StageSequence:
         return stage.calls is None and not (has_loop and self._streams(stage))
 
     def _streams(self, stage: Stage) -> bool:
-        """Whether a client can read the stage's output while it runs."""
+        """Return whether a client can read the stage's output while the stage runs."""
         is_wanted = self._spec.plan is not None and self._spec.plan.streams
         return is_wanted and stage is self._stages[-1] and stage.is_map_only and not stage.reverses
 
     def begin(self) -> tuple[JobSpec, StageTasks]:
-        """Describe the current stage as a job."""
+        """Return the job specification and stage properties for scheduling the current stage."""
         spec, tasks = self._describe()
-        # Bad records are named by their numbers in a split, which would be ambiguous in a group.
+        # Bad records are identified by their index in a split, which would be ambiguous in a group.
         if spec.cache is None or not spec.cache.groups_splits or spec.rules.skips or tasks.calls:
             return spec, tasks
         from map_reduce.scheduling.jobs import split_groups
@@ -191,7 +193,7 @@ class StageSequence:
         earlier = self._earlier_tally
         # An input that is not needed stays in the list, because tasks find their feed by position.
         inputs = [self._splits(read) if self._is_needed(read) else () for read in stage.inputs]
-        # The cache knows the splits of a stage by their numbers.
+        # The cache identifies a stage's splits by index, so they cannot be joined if it is enabled.
         can_join = not stage.is_map_only and spec.cache is None
         if can_join and 0 < plan.splits_max < sum(map(len, inputs)):
             from map_reduce.scheduling.jobs import split_coalescing
@@ -229,7 +231,8 @@ class StageSequence:
         if stage.has_default and not spec.rules.skips:
             spec = replace(spec, rules=replace(spec.rules, skips=True, skips_share_max=1.0))
         changes = {"splits": splits, "partitions": partitions, "input_bytes": input_bytes}
-        uploaded_bytes = 0 if self._ends else spec.uploaded_bytes  # only one stage counts them
+        # Count the uploaded bytes only once, in the first stage.
+        uploaded_bytes = 0 if self._ends else spec.uploaded_bytes
         return replace(spec, plan=None, uploaded_bytes=uploaded_bytes, **changes), tasks
 
     @property
@@ -258,7 +261,7 @@ class StageSequence:
 
     @property
     def _reused(self) -> StoredStage | None:
-        """The current stage, if it comes from the cache."""
+        """The cache entry for the current stage, or None if the stage has to run."""
         cached = self._cached.get(self.number)
         return None if cached is None else cached.stored
 
@@ -269,7 +272,7 @@ class StageSequence:
         return tuple(one for one in self._contents(read) if not isinstance(one, OutputPart))
 
     def _contents(self, read: StageInput) -> Iterator[Split | OutputPart]:
-        """Yield the splits of an input, and between them the parts that are files already."""
+        """Yield an input's splits, interleaved with the parts that are already saved as files."""
         if not read.stage:
             yield from self._source_splits(read)
             return
@@ -300,7 +303,8 @@ class StageSequence:
         assert self._spec.plan is not None
         starts = (0, *self._spec.plan.source_ends)
         own = self._spec.splits[starts[read.source] : starts[read.source + 1]]
-        # Each part of a divided task would become a tiny file. But the cache has a key for each.
+        # Join small parts, since each part of a divided task would otherwise become a tiny file.
+        # The cache, however, has a separate key for each part.
         can_join = self._spec.plan.begins_small or (
             self._spec.rules.divide_by_time and self._spec.cache is None
         )
@@ -318,7 +322,7 @@ class StageSequence:
             yield SideInput(number, self._refs[number - 1], is_sample=True)
 
     def stage_end(self, ending: JobEnd, ledger: Ledger) -> StageEnd | None:
-        """Return what later stages need of the current one, or None if the job ends with it."""
+        """Return the current stage's result for later stages, or None if the job ends here."""
         if self.is_last or ending.failure is not None:
             return None
         if self._reused is not None:
@@ -329,8 +333,8 @@ class StageSequence:
         is_wanted = any(
             self.number in read.broadcasts for later in self._stages for read in later.inputs
         )
-        # Only here is the real size known. The choice is stored with the stage's end, so a master
-        # that takes over runs the join in the same way.
+        # The output's actual size is only known now. The decision is stored in the StageEnd, so a
+        # master that takes over uses the same join strategy.
         if is_wanted and _fits_every_worker(ending, ledger):
             summary = replace(summary, is_broadcast=True)
         return StageEnd(
@@ -358,7 +362,7 @@ class StageSequence:
         )
 
     def to_store(self, end: StageEnd) -> tuple[CachedStage, StoredStage] | None:
-        """Describe the current stage for the cache; None if it is not to be stored."""
+        """Return the current stage's cache entry, or None if the stage should not be cached."""
         cached = self._cached.get(self.number)
         plan = self._spec.cache
         if cached is None or plan is None or cached.stored is not None:
@@ -368,7 +372,7 @@ class StageSequence:
         return None if stored is None else (cached, stored)
 
     def job_end(self, ending: JobEnd) -> JobEnd:
-        """Return the end of the job, if the current stage is its last or has failed."""
+        """Return the job's outcome, given the outcome of its last stage or of a failed stage."""
         if not self._stages:
             return ending
         if self._saved_items and ending.progress.phase == "done":
@@ -385,7 +389,7 @@ class StageSequence:
         )
 
     def progress(self, current: Progress, ending: JobEnd | None = None) -> Progress:
-        """Return the job's progress, from that of its current stage and the job's end."""
+        """Return the whole job's progress, given the current stage's progress and outcome."""
         if not self._stages:
             return current
         summary = stage_totals.summarize(self._current, current, ending)
@@ -409,7 +413,7 @@ class StageSequence:
         return replace(total, phase=phase, stages=stages)
 
     def _as_ordinary_job(self, total: Progress, stages: tuple[StageProgress, ...]) -> Progress:
-        """Count a record as mapped when its call has ended, and not when it was read."""
+        """Return the progress of a job with hidden stages, counting finished calls as records."""
         reading, calling, _ = stages
         is_done = calling.phase in ("done", "skipped")
         return replace(
@@ -420,7 +424,7 @@ class StageSequence:
         )
 
     def figures(self, current: Figures) -> Figures:
-        """Return the job's metrics, from those of its current stage."""
+        """Return the whole job's metrics, given the current stage's metrics."""
         if not self._ends:
             return current
         if (limits := self._current.calls) is not None and limits.cache_key:
@@ -440,9 +444,9 @@ class StageSequence:
         return total
 
     def obsolete_data(self, *, has_ended: bool = False) -> DeleteStageData | None:
-        """Return the message that deletes all data that no remaining stage reads, if there is any.
+        """Return a message that deletes the data that no remaining stage reads, or None.
 
-        It also names the data of earlier messages, in case a node has missed one.
+        The message also repeats earlier deletions, in case a node has missed one.
         """
         if not self._ends:
             return None
@@ -466,7 +470,7 @@ def _list_read_stages(readers: Iterable[Stage]) -> set[int]:
 
 
 def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
-    """Keep about ``SAMPLES_MAX`` samples, and the first one that has each column."""
+    """Downsample to about ``SAMPLES_MAX`` samples, keeping the first one with each column."""
     interval = -(-len(samples) // SAMPLES_MAX)  # rounded up
     kept = []
     columns = set[tuple[str, str]]()
@@ -478,8 +482,10 @@ def _thin_out(samples: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
 
 
 def _fits_every_worker(ending: JobEnd, ledger: Ledger) -> bool:
-    """Whether a stage's output is small enough to be broadcast, judged by the workers that have
-    written it."""
+    """Return whether a stage's output is small enough to broadcast.
+
+    The memory limits of the workers that wrote the output stand in for those of all workers.
+    """
     size_bytes = sum(part.size_bytes for part in ending.parts)
     items = sum(part.records for part in ending.parts)
     table_bytes = TABLE_BYTES_PER_BYTE * size_bytes + TABLE_BYTES_PER_ITEM * items

@@ -1,4 +1,4 @@
-"""Fails a job that has waited too long for nodes or for its input: rule 7 of the scheduler."""
+"""Fails a job that has waited too long for nodes or input (rule 7 in ``scheduler.py``)."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.task_queue import TaskQueue
 
 GPU_WAIT_S = 3.0
-"""How long a new job waits for a node with enough GPUs: its master may not know all nodes yet."""
+"""How long a new job waits for a node with enough GPUs, which its master may not know yet."""
 
 
 class StallTimeout:
-    """Notes when a node last worked for the job, and when its input could last be read.
+    """Tracks when a node last worked for a job, and when the job's input was last readable.
 
     Args:
         no_node_s_max: how long to wait for a node that accepts tasks, or that can read the input.
-        elapsed_s: how long the job has run.
+        elapsed_s: how long the job has already run.
 
     Attributes:
         had_gpus: whether the job needs GPUs and has had a node with enough of them, even in an
@@ -30,15 +30,15 @@ class StallTimeout:
     ) -> None:
         self.had_gpus = had_gpus
         self._spec = spec
-        self._is_new = elapsed_s < GPU_WAIT_S  # and no node has served it
+        # This flag is cleared as soon as a node has served the job.
+        self._is_new = elapsed_s < GPU_WAIT_S
         self._no_node_s_max = no_node_s_max
         self._served_s = now_s
         self._readable_s = now_s
         self._last_refusal: tuple[Member, str] | None = None
 
     def served(self, now_s: float) -> None:
-        """Start the wait again: a node accepted, ran or ended an attempt, or was busy, or new nodes
-        came."""
+        """Reset the timeout, because a node worked for the job, was merely busy, or has joined."""
         self._served_s = now_s
         self._is_new = False
 
@@ -53,7 +53,7 @@ class StallTimeout:
     def check(
         self, now_s: float, nodes: NodeTable, queue: TaskQueue, at_work: bool
     ) -> Failure | None:
-        """The failure of a job that has waited too long for its input or for nodes, else None."""
+        """Return a failure if the job has waited too long for input or nodes, or else None."""
         bound_s = self._no_node_s_max
         slots = nodes.slots_total
         gpus = self._spec.rules.gpus_per_worker

@@ -1,4 +1,4 @@
-"""Defines the state machines of a job and of its tasks.
+"""Defines the state machines of a job and its tasks.
 
     job      waiting ──planned──▶ map ──all_mapped──▶ reduce ──all_committed──▶ done
                 │                  └────────────────all_committed────────────────▲
@@ -10,11 +10,11 @@
                 ├──all_attempts_gone─┘                       │
                 └────────────────output_lost (map only)──────┘
 
-A job goes from map to done if its only task maps and reduces, or if the maps gave no pairs, and
-from waiting to done if it has no input. It never goes back: if the output of a map task is lost,
-the task runs again while the job is in its reduce phase.
+A job goes directly from map to done if its only task both maps and reduces, or if the map tasks
+emitted no pairs. It goes from waiting to done if it has no input. It never moves backwards: if a
+map output is lost, the map task reruns while the job stays in its reduce phase.
 
-A running task can be started again: then it has a second attempt besides the first.
+A running task can be started again, which gives it a second, concurrent attempt.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Step = TypeVar("Step", bound=Enum)
 
 
 class JobPhase(Enum):
-    """The phases of a job. The values are those of ``Progress.phase``."""
+    """The phases of a job. The values match ``Progress.phase``."""
 
     WAITING = "waiting"
     MAP = "map"
@@ -90,7 +90,7 @@ LAST_STEP: Mapping[JobPhase, JobStep] = {
     JobPhase.FAILED: JobStep.FAILED,
     JobPhase.CANCELLED: JobStep.CANCELLED,
 }
-"""The step that leads to each end."""
+"""The transition that leads to each terminal phase."""
 
 
 FINAL_TASK_TRANSITIONS: Mapping[TaskState, Mapping[TaskStep, TaskState]] = {
@@ -102,21 +102,21 @@ FINAL_TASK_TRANSITIONS: Mapping[TaskState, Mapping[TaskStep, TaskState]] = {
     },
     TaskState.COMMITTED: {},
 }
-"""For reduce tasks and the only task of a small job: their output is stored permanently."""
+"""Transitions of tasks whose output is durable: reduce tasks, and a small job's only task."""
 
 
 MAP_TASK_TRANSITIONS: Mapping[TaskState, Mapping[TaskStep, TaskState]] = {
     **FINAL_TASK_TRANSITIONS,
     TaskState.COMMITTED: {TaskStep.OUTPUT_LOST: TaskState.PENDING},
 }
-"""For map tasks: their output is on one node and can be lost with it."""
+"""Transitions of map tasks, whose output is stored on a single node and can be lost with it."""
 
 
 def next_state(table: Mapping[State, Mapping[Step, State]], state: State, step: Step) -> State:
-    """The state that ``step`` leads to.
+    """Return the state that follows ``state`` after the transition ``step``.
 
     Raises:
-        AssertionError: the table does not allow the step, so the scheduler has a defect.
+        AssertionError: the transition is illegal, which indicates a bug in the scheduler.
     """
     try:
         return table[state][step]

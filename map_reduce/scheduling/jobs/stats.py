@@ -1,4 +1,4 @@
-"""Computes the statistics of a job from its ledger, at its end or when a client asks."""
+"""Computes a job's statistics from its ledger, when it finishes or on a client's request."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from map_reduce.scheduling.jobs.tasks import ReduceTask, Task
 
 
 class InputFigures(NamedTuple):
-    """The metrics that stay the same while a job runs. Takes time in proportion to the splits."""
+    """Metrics of a job's input, which never change. Computing them is linear in the splits."""
 
     split_bytes: Spread
     stored_bytes: int
@@ -37,7 +37,8 @@ class InputFigures(NamedTuple):
         refs = [ref for split in spec.splits if (ref := get_split_block(split)) is not None]
         pieces = (piece for split in spec.splits for piece in get_split_pieces(split))
         refs += [piece for piece in pieces if isinstance(piece, BlockRef)]
-        refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]  # not of other jobs
+        # Exclude blocks that belong to other jobs.
+        refs = [ref for ref in refs if names.job_of(ref.name) == spec.job_id]
         refs += [] if spec.functions.ref is None else [spec.functions.ref]
         stored_bytes = sum(ref.size_bytes for ref in refs)
         cache = "" if spec.cache is None else spec.cache.summary
@@ -53,7 +54,7 @@ class InputFigures(NamedTuple):
 def compute_figures(
     input_figures: InputFigures, partitions: int, ledger: Ledger, nodes: NodeTable, replicas: int
 ) -> Figures:
-    """The metrics of the committed tasks. Takes time in proportion to the number of tasks."""
+    """Return the metrics of the committed tasks. Takes linear time in the number of tasks."""
     outputs = [task.output for task in ledger.map_tasks() if task.output is not None]
     maps = [output.counts for output in outputs]
     done = [task for task in ledger.finals if task.winner_node is not None]
@@ -100,14 +101,21 @@ def compute_figures(
 
 
 def count_copied(size_bytes: int, intermediate_bytes: int, nodes: int, replicas: int) -> int:
-    """The size of all but the first copy of some blocks, a part of which lie between stages."""
+    """Return the total size of the extra replicas of some blocks.
+
+    ``intermediate_bytes`` is the part of ``size_bytes`` that is passed between stages, and can have
+    fewer replicas.
+    """
     copies = max(1, min(replicas, nodes))
     return size_bytes * (copies - 1) - intermediate_bytes * (copies - intermediate_copies(copies))
 
 
 def estimate_room(spec: JobSpec, figures: Figures, progress: Progress, replicas: int) -> float:
-    """The bytes on all disks at the end of a stage, if its other tasks write as much as those that
-    are done. Nothing is known about results until the first one is stored."""
+    """Estimate the cluster's total disk usage at the end of a stage, in bytes.
+
+    The estimate extrapolates from the finished tasks. It includes results only once the first
+    result has been stored.
+    """
 
     def with_copies(of: InputFigures | Figures) -> int:
         copied = count_copied(of.stored_bytes, of.intermediate_bytes, figures.nodes, replicas)
@@ -121,7 +129,7 @@ def estimate_room(spec: JobSpec, figures: Figures, progress: Progress, replicas:
 
 
 def spread(values: Iterable[float]) -> Spread:
-    """The count, sum, median and maximum of values; all 0 for no values."""
+    """Return the count, sum, median and maximum of the values, or zeros if there are none."""
     ordered = sorted(map(float, values))
     if not ordered:
         return Spread()

@@ -1,4 +1,4 @@
-"""Adds up the items and the time of each step of a pipeline, over tasks and stages."""
+"""Sums the item counts and time of each pipeline step across tasks and stages."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ _Key = tuple[int, int, str]
 
 
 class StepTotals:
-    """The sums of some :class:`StepFigures`, one for each step. The first name of a step stays."""
+    """Per-step sums of :class:`StepFigures`. Each step keeps the first name reported for it."""
 
     def __init__(self) -> None:
         self._totals: dict[_Key, StepFigures] = {}
-        self._named: set[_Key] = set()  # the steps whose names some metrics that count have kept
+        # The steps whose name is already stored in the metrics of a committed task.
+        self._named: set[_Key] = set()
 
     def add(self, steps: Iterable[StepFigures]) -> tuple[StepFigures, ...]:
-        """Add the metrics of a task. Returns what to keep of them: each name is kept only once."""
+        """Add a task's metrics, and return a copy to store, without names stored elsewhere."""
         kept = []
         for step in steps:
             key = self._change(step, 1)
@@ -32,7 +33,7 @@ class StepTotals:
         return tuple(kept)
 
     def take_back(self, steps: Iterable[StepFigures]) -> None:
-        """Subtract what :meth:`add` has returned."""
+        """Subtract metrics that :meth:`add` returned earlier."""
         for step in steps:
             key = self._change(step, -1)
             if step.name:
@@ -51,7 +52,7 @@ class StepTotals:
         return key
 
     def shown(self) -> tuple[StepFigures, ...]:
-        """The sums in the order of the pipeline, and few enough for a message."""
+        """Return the sums in pipeline order, limited to as many as fit in a message."""
         totals = (total for _, total in sorted(self._totals.items()))
         rounded = [replace(total, seconds=round(total.seconds, 4)) for total in totals]
         return keep_slowest(rounded, STEPS_MAX)
@@ -62,7 +63,7 @@ def _add(total: int | None, count: int | None, sign: int) -> int | None:
 
 
 def keep_slowest(steps: Sequence[StepFigures], count: int) -> tuple[StepFigures, ...]:
-    """Return at most ``count`` metrics. If there are more, the quickest become ``OTHER_STEPS``."""
+    """Return at most ``count`` step metrics, merging the fastest steps into ``OTHER_STEPS``."""
     if len(steps) <= count:
         return tuple(steps)
     named = [step for step in steps if step.name != OTHER_STEPS.name]

@@ -1,13 +1,13 @@
-"""Defines the format in which the state of a job is stored in records.
+"""Defines the format in which a job's state is stored in records.
 
-The records' leases (``dht/records/lease.py``) have these payloads. A *win* says which attempt's
-output counts for a task. Wins are written in **shards** of a fixed number of tasks. Shards stay
-small, because each change writes a whole shard. The number follows from the specification alone, so
-every reader of the ledger knows where to look.
+These structs are the payloads of the records' leases (``dht/records/lease.py``). A *win* identifies
+the attempt whose output was committed for a task. Wins are written in **shards**, each covering a
+fixed number of tasks. Shards are kept small, because every change rewrites a whole shard. The
+number of tasks per shard depends only on the specification, so every reader can locate a task.
 
-Until the job ends, its own record contains only what must not be decided twice: how the partitions
-were cut into reduce tasks, and the ends of a pipeline's earlier stages. Each stage has its own
-shards. At the end the record contains the outcome, and the shards are no longer needed.
+While a job runs, its own record contains only decisions that must not be made twice: the reduce
+task boundaries, and the results of a pipeline's earlier stages. Each stage has its own shards. Once
+the job has finished, its record contains the outcome, and the shards are no longer needed.
 """
 
 from __future__ import annotations
@@ -42,28 +42,28 @@ MAPS_PER_SHARD_MAX = 256
 FINALS_PER_SHARD = 64
 
 CELLS_PER_SHARD = 1 << 15
-"""Partition sizes in a shard: about 64 kB of them."""
+"""Maximum number of partition sizes per shard. They take about 64 kB."""
 
 SHARD_BYTES_MAX = 2 << 20
-"""The limit for a shard, even if its splits were divided: half of what a message can carry."""
+"""Maximum size of a shard, even if its splits were divided: half the maximum message size."""
 
 WIN_BYTES = 200
-"""The size of a win without its sizes and counters, with some reserve."""
+"""Generous estimate of a ``MapWin``'s encoded size, excluding partition sizes and counters."""
 
 KEPT_INLINE_BYTES_MAX = 1 << 10
-"""A map task's larger parts and samples are stored as blocks, and not in its win."""
+"""Maximum size of an output part or sample inside a ``MapWin``. Larger ones become blocks."""
 
 KEPT_BYTES = 2 * (KEPT_INLINE_BYTES_MAX + 50)
-"""What these add to a win at most."""
+"""Maximum number of bytes that an inline output part and sample add to a ``MapWin``."""
 
 FAILURE_HISTORIES_BYTES_MAX = 32 << 10
-"""The limit for the strings in a shard's failure histories."""
+"""Maximum total size of the failure histories in one shard."""
 
 ENDING_BYTES = 250
-"""The size of an ending, without the input record at which it happened."""
+"""Approximate encoded size of a failed attempt (``Ending``), excluding its suspected record."""
 
 PARTS_BYTES_MAX = 96 << 10
-"""Larger lists of a result's parts are stored in a block."""
+"""Maximum size of an inline list of result parts. A longer list is stored in a block."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -71,9 +71,12 @@ STATUS_BYTES_MAX = 1 << 20
 
 
 class MapWin(msgspec.Struct, frozen=True, array_like=True):
-    """The attempt (task, number, epoch) won, and its output ``name`` is on ``node``. ``task`` is
-    the number of the split. The attempt has its input records first … last - 1, or all from the
-    first on."""
+    """The stored entry for a committed map task.
+
+    ``task``, ``number`` and ``epoch`` identify the winning attempt, where ``task`` is the split's
+    index. The attempt covers the input records in ``range(first, last)``, or up to the end of the
+    split if ``last`` is None. Its output is stored on ``node`` under ``name``.
+    """
 
     task: int
     number: int
@@ -94,7 +97,7 @@ class MapWin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FinalWin(msgspec.Struct, frozen=True, array_like=True):
-    """The attempt won, and wrote this part of the result."""
+    """The stored entry for a committed final task: its winning attempt and its output part."""
 
     task: int
     number: int
@@ -106,7 +109,7 @@ class FinalWin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ending(msgspec.Struct, frozen=True, array_like=True):
-    """One attempt that failed through its own fault: where it ran, and the kind of error."""
+    """A failed (not lost) attempt, with the node that ran it and the type of its error."""
 
     attempt: AttemptId
     node: Member
@@ -115,14 +118,16 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def size_bytes(self) -> int:
-        """The approximate size in a record."""
+        """The approximate encoded size of this entry."""
         suspect = 0 if self.suspect is None else suspect_bytes(self.suspect)
         return ENDING_BYTES + len(self.kind) + suspect
 
 
 class FailureHistory(msgspec.Struct, frozen=True, array_like=True):
-    """The failed attempts of a task: how they ended, and the input records that
-    ended attempts and are now skipped. ``first``: see MapWin."""
+    """A task's failed attempts, and the records that caused failures and are now skipped.
+
+    ``first`` is the task's first input record, as in :class:`MapWin`.
+    """
 
     phase: str
     task: int
@@ -132,18 +137,18 @@ class FailureHistory(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def size_bytes(self) -> int:
-        """The approximate size in a record."""
+        """The approximate encoded size of this history."""
         return sum(ending.size_bytes for ending in self.endings) + sum(
             map(suspect_bytes, self.known_bad)
         )
 
 
 class Shard(msgspec.Struct, frozen=True, array_like=True):
-    """The wins of neighbouring tasks; tasks without a win are missing.
+    """The stored entries for a range of adjacent tasks. Uncommitted tasks have no win.
 
-    ``troubles`` are the tasks' failure histories, as many as fit into
-    ``FAILURE_HISTORIES_BYTES_MAX``. They save the next master from finding out again. ``begun``
-    counts the attempts at the tasks that the wins do not show.
+    ``troubles`` holds the tasks' failure histories, up to ``FAILURE_HISTORIES_BYTES_MAX``, so that
+    the next master does not have to rediscover the failures. ``begun`` counts the attempts that
+    cannot be inferred from the wins.
     """
 
     maps: tuple[MapWin, ...] = ()
@@ -156,16 +161,17 @@ class Shard(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, payload: bytes) -> Shard:
-        """Decode a shard; no payload is an empty shard. Raises ProtocolError if it is damaged."""
+        """Decode a shard. An empty payload gives an empty shard. Raises ProtocolError if
+        corrupt."""
         return _decoded(payload, cls) if payload else cls()
 
 
 class JobEnd(msgspec.Struct, frozen=True, array_like=True):
-    """How a job has ended: ``progress.phase`` is done, failed or cancelled.
+    """The outcome of a job. ``progress.phase`` is done, failed or cancelled.
 
-    For a large result, ``parts`` is empty and ``parts_ref`` is the block with their list. A failed
-    job has parts only if it streams. The fields after the metrics are for the job's history
-    (``scheduling/history/``).
+    For a large result, ``parts`` is empty, and ``parts_ref`` refers to a block that lists the
+    parts. A failed job has parts only if it streams. The fields after ``figures`` (the metrics) are
+    for the job history (``scheduling/history/``).
     """
 
     progress: Progress
@@ -177,23 +183,23 @@ class JobEnd(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     submitted_at_s: float = 0.0
     ended_at_s: float = 0.0
-    timeline: Timeline = Timeline()  # a brief one
+    timeline: Timeline = Timeline()  # condensed by TimelineRecorder.brief()
     owner: str = ""
     title: str = ""
 
     @property
     def has_results_inline(self) -> bool:
-        """Whether the job has succeeded, and all its results are in here."""
+        """Whether the job succeeded without skips, and all of its results are stored inline."""
         in_blocks = self.parts_ref is not None or any(part.ref for part in self.parts)
         has_skipped = self.tally.records_skipped or self.tally.keys_skipped
         return self.failure is None and not (in_blocks or has_skipped)
 
 
 class StageEnd(msgspec.Struct, frozen=True, array_like=True):
-    """The output of a stage that is not its job's last, as it is stored in a block.
+    """The result of a stage other than the job's last. It is stored in a block.
 
-    ``progress``, ``tally`` and ``figures`` include all earlier stages. ``batched_items`` is the sum
-    of those of its parts; 0 if they were not counted.
+    ``progress``, ``tally`` and ``figures`` include all earlier stages. ``batched_items`` is summed
+    over the parts, and is 0 if the items were not counted.
     """
 
     parts: tuple[OutputPart, ...]
@@ -209,20 +215,23 @@ class StageEnd(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, data: bytes) -> StageEnd:
-        """Decode the end of a stage. Raises ProtocolError if it is damaged."""
+        """Decode a stage's result. Raises ProtocolError if it is corrupt."""
         return _decoded(data, cls)
 
 
 class JobState(msgspec.Struct, frozen=True, array_like=True):
-    """The job's own record.
+    """The payload of a job's own record.
 
-    ``cuts`` are the ends of the reduce tasks' ranges of partitions, or None until they are cut.
-    ``cancel`` is the reason why a client wants the job to end, or "". ``stages`` are the blocks
-    with the ends of the stages that are done; ``cuts`` belong to the next one. Its shards
-    begin with ``shard_members``, since the job's first members may be gone by then.
-    ``calls_reserved``: the most calls that masters have granted in it (``call_budget.py``).
-    ``had_gpus``: whether the job has had a node with the GPUs that it needs (``stall_timeout.py``).
-    ``fetched_at_s``: when a client first fetched or saved all results, in seconds since 1970, or 0.
+    Attributes:
+        cuts: the end of each reduce task's partition range in the current stage, or None until the
+            reduce tasks are planned.
+        cancel: a client's reason for cancelling the job, or "".
+        stages: the blocks that hold the results of the finished stages.
+        shard_members: the initial members of the current stage's shards, since the job's original
+            members may be gone by then.
+        calls_reserved: upper bound on the calls granted in the current stage (``call_budget.py``).
+        had_gpus: whether the job has had a node with the GPUs that it needs (``stall_timeout.py``).
+        fetched_at_s: the Unix time at which a client first fetched or saved all results, or 0.
     """
 
     cuts: tuple[int, ...] | None = None
@@ -240,12 +249,12 @@ class JobState(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, payload: bytes) -> JobState:
-        """Decode a job's state; no payload is a new job. Raises ProtocolError if it is damaged."""
+        """Decode a job's state; an empty payload is a new job. Raises ProtocolError if corrupt."""
         return _decoded(payload, cls) if payload else cls()
 
 
 def suspect_bytes(suspect: Suspect) -> int:
-    """The approximate size in a record; more if there are characters of several bytes."""
+    """Estimate a suspected record's encoded size. Multi-byte characters are undercounted."""
     bad = suspect.bad
     return sum(map(len, (suspect.cause, bad.where, bad.record, bad.error))) + 50
 
@@ -258,13 +267,13 @@ def _decoded(payload: bytes, kind: type[T]) -> T:
 
 
 def part_bytes(part: OutputPart) -> int:
-    """The size of an output part in a message, with some reserve."""
+    """Return a generous estimate of an output part's size in a message."""
     columns = sum(len(side) + len(field.encode()) + 8 for side, field in part.columns)
     return 200 + len(part.inline) + columns
 
 
 def parts_from(first: int, parts: tuple[OutputPart, ...]) -> tuple[OutputPart, ...]:
-    """As many parts from number ``first`` on as fit into one message together, at least one."""
+    """Return as many parts from index ``first`` as fit in one message, but at least one."""
     sizes = accumulate(map(part_bytes, parts[first:]))
     count = sum(1 for size in sizes if size <= STATUS_BYTES_MAX)
     return parts[first : first + max(1, count)]
@@ -276,7 +285,7 @@ def encode_parts(parts: tuple[OutputPart, ...]) -> bytes:
 
 
 def decode_parts(data: bytes) -> tuple[OutputPart, ...]:
-    """Decode the list of a result's parts. Raises ProtocolError if it is damaged."""
+    """Decode the list of a result's parts. Raises ProtocolError if it is corrupt."""
     try:
         return msgpack_decoder(tuple[OutputPart, ...]).decode(data)
     except msgspec.MsgspecError as error:
@@ -288,17 +297,17 @@ def maps_per_shard(partitions: int) -> int:
 
 
 def map_shard(number: int) -> str:
-    """The label of a shard of map tasks."""
+    """Return the label of a shard of map tasks."""
     return f"maps/{number}"
 
 
 def final_shard(number: int) -> str:
-    """The label of a shard of the tasks that make the result."""
+    """Return the label of a shard of final tasks, which produce the job's result."""
     return f"finals/{number}"
 
 
 def shard_labels(map_tasks: int, final_tasks: int, partitions: int) -> Iterator[str]:
-    """The labels of all shards of a job with the given numbers of tasks."""
+    """Yield the labels of all shards of a job with the given numbers of tasks."""
     for number in range(-(-map_tasks // maps_per_shard(partitions))):
         yield map_shard(number)
     for number in range(-(-final_tasks // FINALS_PER_SHARD)):

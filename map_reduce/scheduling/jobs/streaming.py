@@ -1,10 +1,10 @@
-"""Lists the parts of a last stage that a client can read while the stage runs.
+"""Tracks the output parts that a client can read while a job's last stage is running.
 
-This is rule 12 of ``scheduler.py``. A part is *ready* when it can no longer change. That is when
-the ledger in the ring has it, since every later master then uses it too.
+This implements rule 12 in ``scheduler.py``. A part is *ready* when it can no longer change, which
+is once it is in the stored ledger, since every later master will then use it too.
 
-A failed task ends the job only when all records before the failed one are mapped. Their parts are
-written with the failure, so a client gets them from any node.
+A failed task fails the job only after all records before the failed one have been mapped. Their
+parts are stored with the failure, so a client can get them from any node.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from map_reduce.scheduling.jobs.task_queue import TaskQueue
 from map_reduce.scheduling.jobs.tasks import MapTask
 
 READY_PARTS_MAX = 1000
-"""Of one answer to a client."""
+"""Maximum number of output parts in one response to a client."""
 
 
 class PartStream:
-    """The ready parts of one stage, under one master.
+    """The output parts of a streaming stage, as seen by one master.
 
     Attributes:
-        ready: in the order in which they became ready.
-        is_read: whether a client received any of them.
-        failure: ends the job as soon as all records before the failed one are mapped.
+        ready: the readable parts, in the order in which they became ready.
+        is_read: whether a client has received any part.
+        failure: a postponed failure, which takes effect once all earlier records have been mapped.
     """
 
     def __init__(self, ledger: Ledger, divider: TaskDivider) -> None:
@@ -40,7 +40,7 @@ class PartStream:
         self._being_written: list[OutputPart] = []
 
     def add(self, task: MapTask) -> None:
-        """Add the part of a task that counts to the next batch."""
+        """Add a committed task's part, which becomes ready once the next batch is written."""
         self._gathered.append(part_with_span(task))
 
     def begin_batch(self) -> None:
@@ -52,28 +52,32 @@ class PartStream:
         self._being_written = []
 
     def restore(self) -> None:
-        """List the parts that earlier masters have written."""
+        """Mark the parts that earlier masters have stored as ready."""
         self.ready += self._ledger.parts()
 
     def read(self, first: int) -> tuple[OutputPart, ...]:
-        """Return ready parts for a client, from this number on."""
+        """Return ready parts for a client, starting at index ``first``."""
         parts = parts_from(0, tuple(self.ready[first : first + READY_PARTS_MAX]))
         self.is_read |= bool(parts)
         return parts
 
     def postpone(self, failure: Failure) -> bool:
-        """Let the failure of a task wait for the records before it. Returns False if it must not
-        wait, since the job may restart (``stages.py``)."""
+        """Postpone a task's failure until all earlier records have been mapped.
+
+        Return False if the failure must not be postponed, because the job may restart
+        (``stages.py``).
+        """
         if failure.kind == BlockMissingError.__name__:
             return False
         self.failure = failure
         return True
 
     def cut_at_failure(self, task: MapTask, failed: Failed, queue: TaskQueue) -> bool:
-        """Shorten a task that has failed for good. Returns whether it is to run again.
+        """Truncate a permanently failed task before its bad record. Return whether to rerun it.
 
-        A result that cannot be stored is noticed after later records were mapped, so its record is
-        unknown. Then both halves of these records run again, and one of them fails again.
+        An unserializable result is only detected after later records have been mapped, so its
+        record is unknown. In that case the range is bisected: both halves rerun, and one of them
+        fails again.
         """
         cut_off = self._divider.cut_off
         together = self._ledger.stage.records_at_a_time

@@ -1,4 +1,4 @@
-"""Sums what a job's user code has counted or skipped, over the attempts that count.
+"""Sums the counters, skipped records and warnings of a job's committed attempts.
 
 A task's tally is added when the task is committed, and subtracted when its output is lost. So
 each committed task is counted exactly once.
@@ -29,26 +29,26 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.jobs.step_totals import StepTotals
 
 TaskPosition = tuple[int, int]
-"""A task within its phase. For a map task: its split and its first input record there."""
+"""Identifies a task within its phase. For a map task, this is (split, first input record)."""
 
 
 NO_TALLY = Tally()
 
 STACKS_KEPT_MAX = 5000
-"""Limits the profile of a job, and so its master's memory."""
+"""Maximum number of distinct stacks in a job's profile. Bounds the master's memory usage."""
 
 STEP_BYTES = 30
-"""The size of the metrics of a step in a message, without its name."""
+"""Approximate size of one step's metrics in a message, excluding its name."""
 
 
 class JobTally:
-    """Sums of tallies. Attributes are for reading.
+    """The sum of the tallies of a job's tasks. Attributes are read-only.
 
-    Keeps the left-out input records that arrive first, and shows them in task order. The profile is
-    summed over all attempts that were reported to this master, whether they count or not.
+    Only the first skipped records to be received are kept, and they are shown in task order. The
+    profile includes all attempts that were reported to this master, even if their output was lost.
 
     Args:
-        earlier: the tally of the job's earlier stages, which the sums include.
+        earlier: the tally of the job's earlier stages, which is included in the sums.
     """
 
     def __init__(self, earlier: Tally = NO_TALLY) -> None:
@@ -57,10 +57,11 @@ class JobTally:
         self.records_skipped = 0
         self.keys_skipped = 0
         self.further_items = 0
-        self.records_kept = 0.0  # in this stage
+        self.records_kept = 0.0  # excludes earlier stages
         self.unread_bytes = 0
         self._unread_share = 0.0
-        self._defaults = 0  # only whole stages have any
+        # Only the tallies of whole stages have defaults, so these are never subtracted.
+        self._defaults = 0
         self._uncertain = 0
         self._items_lost = 0
         self._separated = 0
@@ -70,31 +71,34 @@ class JobTally:
         self._has_printed = False
         self._warnings: Warnings = ()
         self._first_to_warn: dict[tuple[str, TaskPosition], Warnings] = {}
-        self._names: dict[str, str] = {}  # so that each name is in memory only once
+        # Interns counter names, so that each is stored only once.
+        self._names: dict[str, str] = {}
         self._tasks_counting: dict[str, int] = {}  # how many committed tasks have used each counter
         self._kept: dict[tuple[str, TaskPosition], tuple[BadRecord, ...]] = {}
         self._bad_blocks: dict[tuple[str, TaskPosition], tuple[BlockRef, ...]] = {}
         self._room = BAD_RECORDS_KEPT_MAX
         self._steps: StepTotals | None = None
         self._answers: UsedAnswers | None = None
-        self.step_bytes_max = 0  # the most that the steps of one task take in a message
-        self.add("", (0, 0), earlier)  # this phase comes before all others
+        # The largest size that one task's step metrics take in a message.
+        self.step_bytes_max = 0
+        # The empty phase name sorts before all others.
+        self.add("", (0, 0), earlier)
 
     @property
     def skipped(self) -> int:
-        """The records and keys that count against a limit."""
+        """The number of skipped records and keys that count towards the skip limit."""
         return self.records_skipped - self.further_items + self.keys_skipped
 
     @property
     def failures(self) -> Failures:
-        """What was skipped, with the first record that has arrived."""
+        """The number of failed records and keys, and the first failure that was received."""
         first = next((kept[0].line for kept in self._kept.values()), "")
         return Failures(self.records_skipped + self.keys_skipped + self._extra_failed, first)
 
     def add(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
-        """Add a task's tally. Returns what to subtract if its output is lost.
+        """Add a task's tally, and return the tally to subtract if the task's output is lost.
 
-        The returned tally takes little memory: names are shared, and it has no input records.
+        The returned tally is compact: its names are interned, and it contains no input records.
         """
         counters = []
         for reported_name, count in tally.counters:
@@ -129,7 +133,8 @@ class JobTally:
             self._kept[phase, task] = kept
             self._room -= len(kept)
         if tally.steps and self._steps is None:
-            from map_reduce.scheduling.jobs import step_totals  # late: only pipelines have steps
+            # Imported lazily, because only pipelines have steps.
+            from map_reduce.scheduling.jobs import step_totals
 
             self._steps = step_totals.StepTotals()
         steps = () if self._steps is None else self._steps.add(tally.steps)
@@ -139,25 +144,26 @@ class JobTally:
         return replace(small, counters=tuple(counters), steps=steps)
 
     def _add_answers(self, answers: AnswerIds) -> Warnings:
-        from map_reduce.execution.calls import shared_results  # late: few jobs have cached calls
+        # Imported lazily, because few jobs have cached calls.
+        from map_reduce.execution.calls import shared_results
 
         self._answers = self._answers or shared_results.UsedAnswers()
         return self._answers.add(answers.step, answers.ids)
 
     def _add_warnings(self, task: tuple[str, TaskPosition], warnings: Warnings) -> None:
-        """Keep those with new subjects. They stay true if the task's output is lost."""
+        """Add the warnings that have new subjects. They are kept even if the output is lost."""
         joined = join_warnings(self._warnings, warnings)
         if new := joined[len(self._warnings) :]:
             self._first_to_warn[task] = self._first_to_warn.get(task, ()) + new
         self._warnings = joined
 
     def whole(self, phase: str, task: TaskPosition, tally: Tally) -> Tally:
-        """The task's tally with its kept input records. ``tally`` is what :meth:`add` returned."""
+        """Restore the skipped records and warnings in a compact tally returned by :meth:`add`."""
         warnings = self._first_to_warn.get((phase, task), ())
         return replace(tally, skipped=self._kept.get((phase, task), ()), warnings=warnings)
 
     def take_back(self, phase: str, task: TaskPosition, tally: Tally) -> None:
-        """Subtract the tally of a lost output. ``tally`` is what :meth:`add` returned."""
+        """Subtract a lost output's tally, which must have been returned by :meth:`add`."""
         for name, count in tally.counters:
             self.counters[name] -= count
             self._tasks_counting[name] -= 1
@@ -175,12 +181,13 @@ class JobTally:
         self._errors.subtract(dict(tally.errors))
         if self._steps is not None:
             self._steps.take_back(tally.steps)
-        self._answers = None  # the task will use its answers again
+        # Forget the used call results, since the rerun task will report the same ones again.
+        self._answers = None
         self._bad_blocks.pop((phase, task), None)
         self._room += len(self._kept.pop((phase, task), ()))
 
     def counter_problem(self) -> str:
-        """Describe the counter that is too large or one too many, or return ""."""
+        """Return an error message if there are too many counters or one overflows, or else ""."""
         if len(self.counters) > COUNTERS_MAX:
             examples = ", ".join(map(repr, islice(self.counters, 5)))
             return f"the job has more than {COUNTERS_MAX} counters, among them {examples}"
@@ -190,7 +197,7 @@ class JobTally:
         return ""
 
     def shown(self) -> Tally:
-        """The sums, as one tally for a message."""
+        """Return the sums as a single tally that fits in a message."""
         kept = chain.from_iterable(self._kept[task] for task in sorted(self._kept))
         counters = tuple(sorted(self.counters.items()))
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
@@ -214,8 +221,10 @@ class JobTally:
         )
 
     def final(self) -> Tally:
-        """The sums with ids of answers, and with the blocks of all bad records, which can be too
-        many for a message."""
+        """Return the complete tally, including call result ids and the blocks of all bad records.
+
+        Unlike the result of :meth:`shown`, it can be too large for a message.
+        """
         blocks = chain.from_iterable(self._bad_blocks[task] for task in sorted(self._bad_blocks))
         answers = None if self._answers is None else self._answers.of_job()
         return replace(self.shown(), bad_blocks=tuple(blocks), answers=answers)

@@ -1,13 +1,14 @@
-"""Divides map tasks whose attempts give records back, or whose records are slow.
+"""Divides map tasks whose attempts release records, or whose records are slow.
 
-This is rule 3 of ``scheduler.py``. If slots are idle, the attempts are told so, and those with much
-time left give back their rest. That is cut at once, into one *long part* for each slot::
+This implements rule 3 in ``scheduler.py``. If slots are idle, the attempts are notified, and those
+with much work left release their remaining records. These records are immediately split into one
+*long part* per slot::
 
-    one task          |·······································>    the end of a file is not known
-    after 0.1 s       |··|········|········|········|·········>    so the last part stays open
+    one task          |·······································>    a file's record count is unknown,
+    after 0.1 s       |··|········|········|········|·········>    so the last part is open-ended
 
-A part can be divided again. So a wrong estimate of the end only costs time: the last part is too
-long, or parts are empty. ``task_sizer.py`` decides how many slow records make a task.
+A part can be divided again, so misestimating the record count only costs time: either the last part
+is too long, or some parts are empty. ``task_sizer.py`` sizes the tasks for slow records.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from map_reduce.scheduling.jobs.task_sizer import PARTS_PER_SLOT, TaskSizer
 from map_reduce.scheduling.jobs.tasks import MapTask, Task
 
 SLOTS_PER_TASK_MIN = 1.5
-"""Slots count as idle from this many for each task on. Fewer do not pay for dividing all tasks."""
+"""Minimum ratio of slots to unfinished tasks at which dividing all tasks pays off."""
 
 PART_S_MIN = SHARED_S_MIN / 2
 
@@ -36,8 +37,10 @@ class TaskDivider:
         self._ledger = ledger
 
     def patience_s(self, task: Task) -> float:
-        """How slow the records of the task's next attempt can be before it gives some back.
-        Infinite if it must keep them all."""
+        """Return the time per record above which a task's next attempt should release records.
+
+        The result is infinite if the task cannot be divided.
+        """
         if not isinstance(task, MapTask) or task.attempts or not self._can_divide(task):
             return math.inf
         return task.patience_s or (HEAVY_S if task.end is None else self.sizer.patience_s)
@@ -49,19 +52,20 @@ class TaskDivider:
         return not ledger.is_divided or ledger.room_for_parts(task) > 0
 
     def slots_for(self, task: Task, slots: int) -> int:
-        """How many of the job's ``slots`` can share the task's work; 0 if too few are idle."""
+        """Return how many of the job's ``slots`` can share a task, or 0 if too few are idle."""
         tasks = self._ledger.maps_missing or self._ledger.finals_missing
         if slots < SLOTS_PER_TASK_MIN * tasks:
             return 0
         calls = self._ledger.stage.calls
         if calls is not None and (calls.concurrency or calls.rate_per_s):
-            return 0  # these limits set its pace
+            # The call limits determine the throughput, so more slots would not help.
+            return 0
         if isinstance(task, MapTask) and not self._can_divide(task):
             return 0
         return max(2, slots // tasks)
 
     def trim(self, task: Task, queue: TaskQueue, slots: int) -> None:
-        """Before a task is assigned, split off any excess over its share for one of ``slots``."""
+        """Shorten a task with slow records to a suitable size for one slot, before assigning it."""
         if not self.sizer.is_heavy or not isinstance(task, MapTask) or task.patience_s:
             return
         if task.settled or task.held is not None or (end := task.end) is None:
@@ -71,7 +75,7 @@ class TaskDivider:
         self.shorten(task, records, queue)
 
     def shorten(self, task: Task, records: int, queue: TaskQueue) -> None:
-        """Shorten a task to about ``records`` records, or more if the ledger has no room."""
+        """Shorten a task to about ``records`` records, or more if the ledger is nearly full."""
         if not isinstance(task, MapTask) or task.settled or task.end is None:
             return
         length = task.end - task.first
@@ -85,15 +89,14 @@ class TaskDivider:
             self._requeue(self._ledger.part(task, at, task.bytes_before(at)), queue)
 
     def _requeue(self, rest: MapTask, queue: TaskQueue) -> None:
-        """Queue the rest of a task: in its place if the client reads the results in their order."""
+        """Queue the remainder of a divided task, in input order if the results are streamed."""
         if self._ledger.stage.streams:
             queue.put_back(rest, in_order=True)
         else:
             queue.add(rest)
 
     def cut_off(self, task: MapTask, record: int) -> bool:
-        """Let the task end before this record of its split. Returns False if it cannot, or would
-        have no records then."""
+        """Truncate a task before ``record``. Return False if that is impossible or empties it."""
         together = self._ledger.stage.records_at_a_time
         at = record - (record - task.first) % together if together else task.first
         is_inside = task.first < at and (task.end is None or at < task.end)
@@ -103,30 +106,36 @@ class TaskDivider:
         return True
 
     def cut_after_piece(self, task: Task, piece: MapOutput) -> MapTask | None:
-        """Let a task end with a piece of its attempt. Returns the task for the rest; None if the
-        piece is not the next one, or if there is no room for it."""
+        """Truncate a task at the end of a partial output, and return a new task for the remainder.
+
+        Return None if the partial output is out of sequence, or if the ledger is full.
+        """
         if not isinstance(task, MapTask) or len(task.attempts) > 1:
             return None
         ledger = self._ledger
         end = get_piece_span(piece).end
         is_next = ledger.fits(task, piece) and is_next_output(task, piece) and end < (task.end or 0)
-        # Pieces have no samples. That leaves room for counters that were unknown at the start.
+        # Partial outputs have no samples, which leaves space for counters that were unknown when
+        # the attempt started.
         if not (is_next and ledger.room_for_parts(task, with_samples=False)):
             return None
         return ledger.part(task, end, task.bytes_before(end))
 
     def take_back(self, task: MapTask, rest: Rest, queue: TaskQueue, slots: int) -> None:
-        """Cut off the records that the task's attempt has given back, for this many ``slots``."""
+        """Turn the records that an attempt has released into new tasks for ``slots`` slots."""
         begun = rest.first - task.first
         stage = self._ledger.stage
         left = self._ledger.part(task, rest.first, rest.kept_bytes)
-        # Each part downloads all that is before it, so an archive in a store gets few parts too.
+        # Each part of a remote archive has to download all preceding data, so create only a few
+        # parts for it too.
         is_download = _is_remote_archive(self._ledger.splits[task.index]) and not stage.streams
         if rest.is_for_idle_slots or (is_download and rest.record_s < SHARED_S_MIN):
-            # A pause of a new process must not make these records look slow.
+            # Use a generous time limit, so that a pause in a new worker does not make these records
+            # look slow.
             self._queue_long_parts(left, rest, queue, max(2, slots), SHARED_S_MIN)
             return
-        if stage.calls is None or not stage.calls.concurrency:  # else they stay long: call_tasks.py
+        # Stages with a concurrency limit keep their tasks long. See call_tasks.py.
+        if stage.calls is None or not stage.calls.concurrency:
             self.sizer.given_back(rest.record_s, rest.read_s)
         if left.end is not None:
             self._requeue(left, queue)
@@ -136,20 +145,21 @@ class TaskDivider:
             known_bytes = rest.kept_bytes * (rest.known - rest.first) // begun
             unread = self._ledger.part(left, rest.known, known_bytes)
             self._requeue(left, queue)
-        is_slow = rest.record_s > HEAVY_S and rest.first > 1  # the first one can load a model
-        # Each part reports its slow records again, with the time that it takes to reach them.
+        # The first record alone proves nothing, since it may include loading a model.
+        is_slow = rest.record_s > HEAVY_S and rest.first > 1
+        # Each part will report its own slow records, along with the time needed to seek to them.
         parts = max(PARTS_PER_SLOT, slots) if is_slow else 1
         self._queue_long_parts(unread, rest, queue, parts, HEAVY_S)
 
     def _queue_long_parts(
         self, task: MapTask, rest: Rest, queue: TaskQueue, parts_max: int, patience_s: float
     ) -> None:
-        """Cut a new task into even parts, and queue them ahead of tasks that may be shorter."""
+        """Split a new task evenly, and queue the parts ahead of tasks that may be shorter."""
         ledger = self._ledger
         end = task.end or rest.expected
         records = max(1, end - task.first)
         worthwhile = int(records * rest.record_s / PART_S_MIN)
-        # Half of the room stays for parts that prove too long.
+        # Reserve half of the ledger's capacity for dividing parts that turn out to be too long.
         parts = max(1, min(parts_max, worthwhile, ledger.room_for_parts(task) // 2))
         length = math.ceil(records / parts)
         length += -length % max(1, ledger.stage.records_at_a_time)
@@ -163,12 +173,13 @@ class TaskDivider:
 
 
 def _is_remote_archive(split: Split) -> bool:
-    from map_reduce.readers.detection.names import is_archive_name  # late: few tasks are divided
+    # Imported lazily, because few tasks are divided.
+    from map_reduce.readers.detection.names import is_archive_name
 
     return is_remote_file(split) and is_archive_name(split.path.partition("?")[0])
 
 
 def is_next_output(task: Task, output: MapOutput) -> bool:
-    """Whether an output begins with the task's first record. One without a span always does."""
+    """Return whether an output starts at the task's first record. True if it has no span."""
     span = None if output.kept is None else output.kept.part.span
     return span is None or span.first == task.place[1]

@@ -1,12 +1,13 @@
-"""Queues the tasks that wait for a node, grouped by the nodes that can run them.
+"""Queues pending tasks, grouped by the nodes that can run them.
 
-Almost every task can run on any node, or on any node that sees the input files. Only tasks that
-have failed somewhere avoid certain nodes. They go first, since the rest of the job may wait for
-them; tasks that avoid the same nodes share a queue. So finding a node's next task means a look at
-a few queues, never at all tasks.
+Almost every task can run on any node, or on any node that can access the input files. Only tasks
+that have failed somewhere avoid certain nodes. They take priority, since the rest of the job may be
+waiting for them, and tasks that avoid the same nodes share a queue. Finding a node's next task
+therefore inspects a few queues, and never scans all tasks.
 
-Of the next tasks, a node takes the first whose block it holds. If there is none, other nodes with
-the same load choose before it. Then it takes the first task, so no slot stays idle for a block.
+Among the next few tasks, a node takes the first one whose input block it stores. If there is none,
+other nodes with the same load get to choose first. The node then takes the first task, so that no
+slot stays idle for the sake of data locality.
 """
 
 from __future__ import annotations
@@ -22,26 +23,31 @@ from map_reduce.scheduling.jobs.placement import NodeTable
 from map_reduce.scheduling.jobs.tasks import NodeState, ReduceTask, Task
 
 LOOK_AHEAD = 32
-"""Among how many waiting tasks a node looks for one whose block it holds."""
+"""Number of queued tasks to search for one whose input block is local to a node."""
 
 
 class NodeConstraints(NamedTuple):
     """The constraints on the node that runs a task."""
 
-    reader: bool  # it must see the input files
-    avoid: frozenset[Member]  # it is none of these, if another is awake
-    unfit: frozenset[Member] = frozenset()  # nor of these, if there is another, awake or not
-    tried: frozenset[Member] = frozenset()  # the same, with less weight
+    # Whether the node must have access to the input files.
+    reader: bool
+    # Nodes that are used only if all other nodes are in backoff.
+    avoid: frozenset[Member]
+    # Nodes that are used only if there is no other node, even one in backoff.
+    unfit: frozenset[Member] = frozenset()
+    # Nodes already tried in this round of probes. Treated like `unfit`, but with lower priority.
+    tried: frozenset[Member] = frozenset()
 
     @classmethod
     def of(cls, task: Task) -> NodeConstraints:
         return cls(task.readers_only, task.avoid, task.unfit, frozenset(task.evidence.nodes))
 
     def met_by(self, node: NodeState, nodes: NodeTable) -> bool:
-        """Whether the node can run the task, and the task need not wait for a better node."""
+        """Return whether a node can run the task, and no better node is worth waiting for."""
         if self.reader and not node.reader:
             return False
-        if node.member not in self.avoid:  # which includes the other two sets
+        # The avoided nodes include all unfit and tried nodes.
+        if node.member not in self.avoid:
             return True
         best = [*nodes.able(self.reader)]
         for worse in (self.unfit, self.tried):
@@ -54,7 +60,7 @@ ANY_READER = NodeConstraints(reader=True, avoid=frozenset())
 
 
 class TaskQueue:
-    """The tasks that wait for a node. Taking one that suits a node is O(1)."""
+    """The tasks that are waiting for a node. Taking a suitable task for a node is O(1)."""
 
     def __init__(self, tasks: Iterable[Task] = ()) -> None:
         self._restricted: dict[NodeConstraints, deque[Task]] = {}
@@ -71,7 +77,7 @@ class TaskQueue:
         return chain(*self._restricted.values(), self._readers, self._anywhere)
 
     def first_needing_reader(self) -> Task | None:
-        """A waiting task that needs a node that sees the input files, or None."""
+        """Return a waiting task that needs a node with access to the input files, or None."""
         for needs, queue in (*self._restricted.items(), (ANY_READER, self._readers)):
             if needs.reader and queue:
                 return queue[0]
@@ -79,11 +85,11 @@ class TaskQueue:
 
     @property
     def readers_only(self) -> bool:
-        """Whether all waiting tasks need a node that sees the input files."""
+        """Whether all waiting tasks need a node with access to the input files."""
         return not self._anywhere and all(needs.reader for needs in self._restricted)
 
     def add(self, task: Task) -> None:
-        """Add a new task after all others."""
+        """Append a new task to the queue."""
         if task.avoid:
             self.put_back(task)
         else:
@@ -91,10 +97,11 @@ class TaskQueue:
             self._count += 1
 
     def put_back(self, task: Task, *, in_order: bool = False) -> None:
-        """Add a task that was given out before, ahead of the others.
+        """Requeue a previously assigned task at the front of the queue.
 
         Args:
-            in_order: only ahead of those with later input. Few tasks with earlier input can wait.
+            in_order: insert it after any tasks with earlier input, of which there can only be a
+                few.
         """
         if task.avoid:
             self._restricted.setdefault(NodeConstraints.of(task), deque()).append(task)
@@ -105,18 +112,18 @@ class TaskQueue:
         self._count += 1
 
     def has_for(self, node: NodeState, nodes: NodeTable) -> bool:
-        """Whether a waiting task should run on this node."""
+        """Return whether any waiting task should run on this node."""
         return bool(self._queue_for(node, nodes))
 
     def find_local(self, node: NodeState, nodes: NodeTable, look_ahead: int) -> int | None:
-        """The position of the first task for which this node fetches no block, or None."""
+        """Return the position of the first task that needs no remote block on a node, or None."""
         for position, task in enumerate(islice(self._queue_for(node, nodes), look_ahead)):
             if not task.block or nodes.holds(node, task.block):
                 return position
         return None
 
     def take(self, node: NodeState, nodes: NodeTable, position: int) -> Task | None:
-        """Remove and return one of the tasks for this node, or None if there is none."""
+        """Remove and return the task at ``position`` among a node's eligible tasks, or None."""
         queue = self._queue_for(node, nodes)
         if not queue:
             return None
@@ -137,18 +144,19 @@ class TaskQueue:
 def assign_tasks(
     queue: TaskQueue, nodes: NodeTable, sources_each: int, sources_max: int, *, in_order: bool
 ) -> Iterator[tuple[Task, NodeState]]:
-    """Take tasks from the queue, and yield each with its node. The caller starts each at once.
+    """Dequeue tasks, and yield each with its node. The caller must start each task immediately.
 
     Args:
-        sources_each: how many map outputs a reduce task names.
-        sources_max: stop after tasks that name this many map outputs.
-        in_order: no task may overtake another one for the sake of its block.
+        sources_each: the number of map outputs that each reduce task lists.
+        sources_max: stop once the assigned tasks list this many map outputs in total.
+        in_order: whether to keep the queue's order, rather than reorder tasks for data locality.
     """
     if not queue:
-        return  # looking at all nodes with room at each event would be slow
+        # Return early, since scanning all available nodes on every event would be slow.
+        return
     slots = nodes.slots_total
     candidates = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
-    # Nodes that have mapped for the job already have a worker with its functions.
+    # Prefer nodes that have mapped for this job, whose workers have already loaded its functions.
     candidates.sort(key=lambda node: not node.outputs)
     rooms = [(node.is_slow, node.load, False, order, node) for order, node in enumerate(candidates)]
     heapq.heapify(rooms)
@@ -156,7 +164,8 @@ def assign_tasks(
     while rooms and queue and sources < sources_max:
         slow, load, has_passed, order, node = heapq.heappop(rooms)
         if node.queued >= 0 and (slow or len(queue) <= slots):
-            continue  # no task waits behind a slow node, or if tasks are few
+            # Do not queue tasks on a slow node, or when few tasks remain.
+            continue
         position = queue.find_local(node, nodes, 1 if in_order else LOOK_AHEAD)
         if position is None and not has_passed:
             heapq.heappush(rooms, (slow, load, True, order, node))

@@ -14,17 +14,17 @@ from map_reduce.scheduling.jobs.tasks import Attempt, ReduceTask
 from map_reduce.scheduling.jobs.time_left import reduced_share
 
 QUIET_SHARE = 1 / 3
-"""A node's silence is mentioned after this share of the time after which it counts as lost."""
+"""Fraction of the node timeout after which the report mentions an unresponsive node."""
 
 STILL_S = 2.0
-"""An attempt that has read nothing for this long is mentioned."""
+"""Time without progress after which the report describes an attempt as stalled."""
 
 LARGE = 2.0
-"""A task is called large or long from this many times the usual value on."""
+"""A task is reported as large or slow if it exceeds the typical value by this factor."""
 
 
 def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
-    """Describe the tasks of a job. Takes time in proportion to the running attempts."""
+    """Describe a job's tasks. Takes linear time in the number of running attempts."""
     now_s = scheduler.awake_time_s(now_s)
     ledger = scheduler.ledger
     timeline = scheduler.timeline
@@ -49,13 +49,13 @@ def describe_tasks(scheduler: JobScheduler, now_s: float) -> JobTasks:
 
 
 def _bars(sizes: Sequence[int]) -> tuple[tuple[int, ...], int]:
-    """Sums of neighbouring sizes, at most ``BARS_MAX`` of them, and how many sizes are in each."""
+    """Sum adjacent sizes into at most ``BARS_MAX`` bars. Also return the sizes per bar."""
     per_bar = max(1, -(-len(sizes) // BARS_MAX))
     return tuple(sum(sizes[at : at + per_bar]) for at in range(0, len(sizes), per_bar)), per_bar
 
 
 def _waits_for(scheduler: JobScheduler) -> str:
-    """Why waiting tasks are not given to a node."""
+    """Explain why the waiting tasks have not been assigned to a node."""
     nodes = scheduler.nodes
     ledger = scheduler.ledger
     if scheduler.awaits_gpus:
@@ -88,7 +88,7 @@ def _slow(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> SlowTask:
 
 
 def _why(scheduler: JobScheduler, attempt: Attempt, now_s: float) -> str:
-    """Why an attempt has not ended yet: the first reason that applies."""
+    """Return the first applicable explanation for why an attempt has not finished yet."""
     task = attempt.task
     node = attempt.node
     for_s = now_s - attempt.since_s
@@ -124,7 +124,7 @@ def _last(attempt: Attempt) -> str:
 
 
 def _usual_bytes(scheduler: JobScheduler, attempt: Attempt) -> float:
-    """How many bytes a task of this phase reads on average; 0 if unknown."""
+    """Return the average input size of the tasks in an attempt's phase, or 0 if unknown."""
     ledger = scheduler.ledger
     if isinstance(attempt.task, ReduceTask):
         return sum(ledger.partition_bytes) / max(1, len(ledger.finals))

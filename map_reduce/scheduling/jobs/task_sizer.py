@@ -1,24 +1,24 @@
-"""Decides how many input records make a task if records are slow.
+"""Chooses the number of input records per task when records are slow.
 
-The input is cut into tasks by its length, before the time for an input record is known. Usually
-that is microseconds, and a task has many. But an input record can be a simulation, a download or
-the name of a large file. A dozen of them in one task would wait for one another while other
-workers are idle. So a slow attempt *gives back* the records that it has not begun::
+The input is split into tasks by size, before the time per record is known. A record usually takes
+microseconds, so a task has many. But a record can also be a simulation, a download or the name of a
+large file. A dozen of these in one task would run sequentially while other workers are idle, so a
+slow attempt *releases* the records that it has not started::
 
     records           0 1 2 3 4 5 6 7 8 9 10 11
-    one task         |0 1 2 3 4 5 6 7 8 9 10 11|    begins on one worker
-    after 20 ms      |0|1 2 3 4 5 6 7 8 9 10 11|    keeps its current record; the rest waits
-    given to others  |0|1|2|3|4 5 6 7 8 9 10 11|    is cut when workers ask for it
+    one task         |0 1 2 3 4 5 6 7 8 9 10 11|    starts on one worker
+    after 20 ms      |0|1 2 3 4 5 6 7 8 9 10 11|    keeps its current record, releases the rest
+    reassigned       |0|1|2|3|4 5 6 7 8 9 10 11|    the rest is split as workers become free
 
-- **Whether** to give back is decided by the worker process, which sees its own speed
+- The worker decides **whether** to release records, since it can measure its own speed
   (``execution/work_stealing.py``).
-- **How many** records go together from then on is decided here, in the job's master:
-  enough to be worth a task, and only a small part of the rest for each slot. So tasks become
-  smaller towards the end, and all workers finish at about the same time (Polychronopoulos and
-  Kuck, *Guided self-scheduling*, 1987), with few tasks even if there are many records.
+- This module, in the job's master, decides **how many** records each later task gets: enough to
+  justify a task's overhead, but only a small fraction of the remaining records per slot. Tasks
+  therefore shrink towards the end, and all workers finish at about the same time (Polychronopoulos
+  and Kuck, *Guided self-scheduling*, 1987), with few tasks even if there are many records.
 
-Such a task can be cut again: its attempts allow more time for a record, based on the time of
-earlier records, and give back the rest if that runs out.
+Such a task can be divided again. Its attempts get a higher time limit per record, based on earlier
+records, and release their remaining records if they exceed it.
 """
 
 from __future__ import annotations
@@ -28,66 +28,72 @@ import math
 from map_reduce.messages.work import HEAVY_S
 
 TASK_S_MIN = 0.03
-"""Tasks should take at least this long: an order and a report take a thirtieth of it."""
+"""Minimum target duration of a task: about 30 times the cost of its two messages."""
 
 
 TASK_S_MIN_PER_SLOT = 0.002
-"""The same for each slot of the cluster, because one master handles all tasks."""
+"""Minimum target task duration per slot in the cluster, since one master handles all tasks."""
 
 
 STREAMED_TASK_S = 0.25
-"""If results stream, tasks should take no longer than this: their results arrive together."""
+"""Maximum target duration of a streaming task, whose results are all delivered at its end."""
 
 
 READS_SHARE_MAX = 0.1
-"""Reading the split up to a task's first record should take at most this part of its time."""
+"""Maximum fraction of a task's duration to spend on seeking to its first record."""
 
 
 PARTS = 64
-"""The next task takes one part in ``PARTS`` of the remaining records, or one in ``PARTS_PER_SLOT``
-for each slot if that makes more parts."""
+"""The next task gets ``1 / PARTS`` of the remaining records.
+
+In a large cluster, it gets ``1 / (PARTS_PER_SLOT * slots)`` if that is smaller.
+"""
 
 
 PARTS_PER_SLOT = 4
 
 
 RECORD_TIME_MARGIN = 4.0
-"""An attempt waits for records that take up to this many times the expected time."""
+"""An attempt tolerates records that take up to this multiple of the expected time."""
 
 
 WEIGHT = 0.25
-"""Weight of the latest task in the expected time of an input record."""
+"""Weight of the latest task in the moving average of the time per record."""
 
 
 class TaskSizer:
-    """Decides how many input records make a task, for one job. Idle until a record is slow."""
+    """Chooses the number of records per task for one job. Inactive until a record is slow."""
 
     def __init__(self) -> None:
-        self.record_s = 0.0  # recent time for one record; 0.0 if no attempt has reported heavy ones
+        # Recent time per record. Stays 0.0 until an attempt reports slow records.
+        self.record_s = 0.0
         self._read_s = 0.0
 
     @property
     def is_heavy(self) -> bool:
-        """Whether the job's input records are heavy, as far as known."""
+        """Whether the job's input records are known to be slow."""
         return self.record_s > HEAVY_S
 
     def given_back(self, record_s: float, read_s: float) -> None:
-        """An attempt has found its input records heavy."""
+        """Update the estimates after an attempt released records because they are slow."""
         self.record_s = max(self.record_s, record_s)
         self._read_s = read_s
 
     def mapped(self, records: int, seconds: float, seek_s: float = 0.0) -> None:
-        """Update the estimates from a finished task, which spent ``seek_s`` of its ``seconds`` on
-        reading the split up to its first record."""
+        """Update the estimates from a finished task.
+
+        ``seek_s`` is the part of ``seconds`` that the task spent on reading up to its first record.
+        """
         if self.record_s and records:
             self.record_s += WEIGHT * (max(0.0, seconds - seek_s) / records - self.record_s)
             self._read_s = seek_s or self._read_s
 
     def records(self, length: int, waiting: int, slots: int, *, streams: bool = False) -> int:
-        """How many of the ``length`` records of a task to give out together.
+        """Return how many of a task's ``length`` records to assign to the next attempt.
 
         Args:
-            waiting: tasks that have not begun, including this one; all count as equally long.
+            waiting: the number of pending tasks, including this one. All are assumed to be equally
+                long.
         """
         if not self.is_heavy:
             return length
@@ -99,5 +105,5 @@ class TaskSizer:
 
     @property
     def patience_s(self) -> float:
-        """How long an input record of the next task can take."""
+        """The time per record above which the next attempt releases its remaining records."""
         return max(HEAVY_S, RECORD_TIME_MARGIN * self.record_s)

@@ -1,8 +1,8 @@
-"""Defines the objects that a scheduler keeps for a job's tasks.
+"""Defines the scheduler's view of tasks, attempts and nodes.
 
-A task has attempts in flight, and each attempt is on a node. Only the scheduler changes them. There
-can be 100,000 tasks, so fields that few of them need (endings, nodes to avoid) take no memory in
-the others.
+A task has attempts in flight, and each attempt belongs to a node. Only the scheduler mutates these
+objects. A job can have 100,000 tasks, so rarely used fields (failed attempts, nodes to avoid) have
+shared, immutable defaults that take no extra memory.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from map_reduce.scheduling.jobs.states import (
 from map_reduce.scheduling.jobs.stored_state import Ending
 
 SLOW_LAG = 2.0
-"""A node is slow if its tasks take this many times the expected time."""
+"""A node counts as slow if its tasks take at least this multiple of the expected time."""
 
 REST_S_MIN = 0.25
 
@@ -48,20 +48,21 @@ REST_S_MAX = 5.0
 
 
 class StageTasks(NamedTuple):
-    """What a scheduler has to know of its stage, besides the splits in its specification.
+    """The properties of a stage that its scheduler needs in addition to the job specification.
 
     Attributes:
-        input_ends: for each input of the stage, the index after its last split.
-        earlier: the tally of all earlier stages.
-        calls: the limits of its calls, if it has any.
-        label: the number under which people see it; 0 if there is none.
-        is_intermediate: whether its output can have fewer copies, or stay in an engine. Only later
-            stages read such an output.
+        input_ends: for each of the stage's inputs, the index after its last split.
+        earlier: the combined tally of all earlier stages.
+        calls: the stage's call limits, if any.
+        label: the stage number that users see, or 0 if the stage is not shown.
+        is_intermediate: whether the output can have fewer replicas, or stay in an engine. Such
+            output is read only by later stages.
         streams, has_loop, begins_small: as in ``StagePlan``.
-        step_items: the number of items of its step, if it gets only the different ones; else 0.
-        saved_items: how many of its items the reduce tasks before it have saved already.
+        step_items: the step's item count before deduplication, or 0 if it is not deduplicated.
+        saved_items: the number of the stage's items that earlier reduce tasks have already saved.
         has_default: as in ``Stage``.
-        batched_items: the items in its records, or 0 if unknown; None unless these are batches.
+        batched_items: if the records are batches, the total number of items in them (0 if unknown).
+            Otherwise None.
     """
 
     number: int = 0
@@ -84,7 +85,7 @@ class StageTasks(NamedTuple):
 
     @property
     def can_have_pieces(self) -> bool:
-        """Whether its attempts can hand over pieces of their output while they run."""
+        """Whether the stage's attempts can deliver partial outputs while they run."""
         is_concurrent = self.calls is not None and self.calls.concurrency > 0
         return self.streams and is_concurrent and self.records_at_a_time == 1
 
@@ -93,38 +94,48 @@ NO_STAGE = StageTasks()
 
 
 class Attempt(msgspec.Struct, eq=False):
-    """An attempt in flight: sent to a node, and neither ended nor given up."""
+    """An attempt in flight: sent to a node, and neither finished nor abandoned."""
 
     id: AttemptId
     task: Task
     node: NodeState
-    heard_s: float  # when it was sent, or last named in a heartbeat
-    size_bytes: int = 0  # of its input
-    since_s: float = 0.0  # when it got its slot, or while it waits for one, when it was sent
-    waits: bool = False  # for a slot of its node, as far as this job uses them
-    # When its node last said that it waits behind attempts of other jobs, or 0.0
+    # When the attempt was sent, or last listed in a heartbeat.
+    heard_s: float
+    size_bytes: int = 0  # input size
+    # When the attempt got its slot. While it is queued, when it was sent.
+    since_s: float = 0.0
+    # Whether the attempt is queued behind this job's other attempts on its node.
+    waits: bool = False
+    # When the node last reported that the attempt is queued behind other jobs, or 0.0.
     behind_others_s: float = 0.0
-    slot: int = 0  # of its node, if it does not wait
-    backup: bool = False  # started besides another attempt
+    # Index of the slot on the node. Only meaningful once the attempt is no longer queued.
+    slot: int = 0
+    # Whether the task already had an attempt in flight when this one started.
+    backup: bool = False
     taken: bool = False
-    counts: Counts = Counts()  # so far; always empty for reduce tasks
+    # Progress so far. Always empty for reduce tasks.
+    counts: Counts = Counts()
     bytes_done: int = 0
-    progressed_s: float = 0.0  # when bytes_done last grew
-    piece_bytes: int = 0  # of the input of its committed pieces
-    piece_skips: int = 0  # the items that have failed in these
-    piece_items: int = 0  # and all their items
-    report: Running | None = None  # the latest one
-    slots_offered: int = 0  # how many can share its records; 0 until it is told of idle slots
+    progressed_s: float = 0.0  # when bytes_done last increased
+    # Totals over the attempt's committed partial outputs: input bytes, failed items and all items.
+    piece_bytes: int = 0
+    piece_skips: int = 0
+    piece_items: int = 0
+    report: Running | None = None  # latest heartbeat status
+    # Number of slots that can share the attempt's records. 0 until it is notified of idle slots.
+    slots_offered: int = 0
 
     @property
     def is_queued(self) -> bool:
-        """Whether it waits for a slot, behind attempts of its own job or of others."""
+        """Whether the attempt is waiting for a slot, behind its own job or other jobs."""
         return self.waits or self.behind_others_s > 0
 
 
 class HeldOutput(NamedTuple):
-    """An output that counts only if probes confirm its doubtful records
-    (``bad_record_evidence.py``)."""
+    """An output that is committed only if probes confirm its unconfirmed failures.
+
+    See ``bad_record_evidence.py``.
+    """
 
     attempt: Attempt
     output: MapOutput | ReduceOutput
@@ -132,73 +143,88 @@ class HeldOutput(NamedTuple):
 
     @property
     def doubtful(self) -> tuple[int, ...]:
-        """The identifiers of its doubtful records."""
+        """The identifiers of the records whose failures are unconfirmed."""
         return self.unconfirmed.failed.doubtful
 
 
 class Task(msgspec.Struct, eq=False):
-    """The common fields of all kinds of tasks."""
+    """Base class for map tasks and final tasks."""
 
     phase: ClassVar[str]
     transitions: ClassVar[Mapping[TaskState, Mapping[TaskStep, TaskState]]]
 
     index: int
     state: TaskState = TaskState.PENDING
-    attempts: tuple[Attempt, ...] = ()  # in flight
+    attempts: tuple[Attempt, ...] = ()  # attempts in flight
     attempts_begun: int = 0
-    moves: int = 0  # of attempts that waited behind those of other jobs
-    withdrawn: int = 0  # attempts that only waited for a slot, or found no room on their node
+    # How often the task was moved because it was queued behind other jobs.
+    moves: int = 0
+    # Number of attempts that never ran, for example because they were queued or their node was
+    # busy.
+    withdrawn: int = 0
     winner: AttemptId | None = None  # the attempt whose output counts
     endings: tuple[Ending, ...] = ()
-    known_bad: tuple[Suspect, ...] = ()  # they ended attempts and are now skipped
-    losses: int = 0  # attempts and outputs lost without the task's fault
-    avoid: frozenset[Member] = frozenset()  # nodes that get it only if there is no other
-    unfit: frozenset[Member] = frozenset()  # those of them on which it failed for a local reason
-    last_crash: Suspect | None = None  # the furthest record at which one of these crashed
+    # Records that caused attempts to fail, and are now skipped.
+    known_bad: tuple[Suspect, ...] = ()
+    # Number of attempts and outputs that were lost for reasons unrelated to the task.
+    losses: int = 0
+    # Nodes that get the task only if no other node is available.
+    avoid: frozenset[Member] = frozenset()
+    # The subset of `avoid` on which the task failed with a possibly node-specific error.
+    unfit: frozenset[Member] = frozenset()
+    # The furthest record at which the task crashed on an unfit node.
+    last_crash: Suspect | None = None
     evidence: Evidence = NO_EVIDENCE
-    held: HeldOutput | None = None  # while it has one, all its attempts are probes
-    readers_only: bool = False  # only nodes that see the job's input files can run it
-    block: str = ""  # the name of the largest block that it reads
-    is_repeat: bool = False  # an attempt at its input has ended without an output that counts
+    # While an output is held, all of the task's attempts are probes.
+    held: HeldOutput | None = None
+    # Whether the task needs a node that can access the job's input files.
+    readers_only: bool = False
+    block: str = ""  # name of the task's largest input block
+    # Whether an earlier attempt at the same input finished without being committed.
+    is_repeat: bool = False
 
     def step(self, step: TaskStep) -> None:
         self.state = next_state(self.transitions, self.state, step)
 
     @property
     def own_endings(self) -> tuple[Ending, ...]:
-        """Its endings without those from the task that it was divided from."""
+        """The task's failed attempts, excluding any inherited from the task it was split from."""
         return tuple(ending for ending in self.endings if ending.attempt.first == self.place[1])
 
     @property
     def place(self) -> tuple[int, int]:
-        """Its number and its first record, by which attempts and the ledger name it."""
+        """The task's index and first record, which identify it in attempt ids and the ledger."""
         return self.index, 0
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The position of its output among those of its phase."""
+        """Sort key that orders the task's output among the outputs of its phase."""
         return self.place
 
 
 class MapTask(Task, eq=False, kw_only=True):
-    """Maps a split, or some of its input records; the output stays on the node that made it.
+    """A task that maps all or part of a split. Its output stays on the node that produced it.
 
-    There is a task for each split from the start. If input records are slow, it is divided,
-    perhaps several times: it keeps the first ones, and ``following`` maps the next ones.
+    Initially there is one task per split. If records are slow, a task is divided, possibly several
+    times: it keeps the first records, and ``following`` points to the task with the next ones.
     """
 
     phase: ClassVar[str] = "map"
     transitions: ClassVar[Mapping[TaskState, Mapping[TaskStep, TaskState]]] = MAP_TASK_TRANSITIONS
 
-    size_bytes: int  # about how much it reads
-    records: int | None = None  # of its split, if known
+    size_bytes: int  # approximate input size
+    records: int | None = None  # number of records in the whole split, if known
     first: int = 0
-    last: int | None = None  # it has the input records first … last - 1; None: to the end
+    # The task covers the records in range(first, last). None means up to the end of the split.
+    last: int | None = None
     following: MapTask | None = None
     output: StoredOutput | None = None
-    lost: LostOutput | None = None  # until it is committed again
-    settled: bool = False  # it was committed once, and is no longer divided
-    patience_s: float | None = None  # set if it is a long part, which is given out whole
+    # The task's lost output, which is remembered until the task is committed again.
+    lost: LostOutput | None = None
+    # Set once the task has been committed. From then on, it cannot be divided.
+    settled: bool = False
+    # Time limit per record. Set only for long parts, which are assigned without being trimmed.
+    patience_s: float | None = None
 
     @property
     def place(self) -> tuple[int, int]:
@@ -206,24 +232,25 @@ class MapTask(Task, eq=False, kw_only=True):
 
     @property
     def end(self) -> int | None:
-        """The number after its last input record, or None if unknown."""
+        """The index after the task's last input record, or None if unknown."""
         return self.records if self.last is None else self.last
 
     def bytes_before(self, at: int) -> int:
-        """About how many bytes it reads before this input record; 0 if unknown."""
+        """Estimate the task's input bytes before record ``at``. Return 0 if unknown."""
         end = self.end
         return 0 if end is None else self.size_bytes * (at - self.first) // max(1, end - self.first)
 
     def has(self, first: int, last: int | None) -> bool:
-        """Whether the task has the input records first … last - 1."""
+        """Return whether the task covers all input records in ``range(first, last)``."""
         if first < self.first:
             return False
         return self.last is None or (last is not None and last <= self.last)
 
     def divide(self, at: int, kept_bytes: int) -> MapTask:
-        """Keep the input records before ``at``, of ``kept_bytes``. Returns a task for the others.
+        """Truncate this task before record ``at``, and return a new task for the remaining records.
 
-        Both keep what failed attempts have shown, but these count only against this task.
+        ``kept_bytes`` is the size of the input that this task keeps. Both tasks retain the failure
+        history, but earlier failures count only against this task's retry limit.
         """
         kept_bytes = max(0, min(kept_bytes, self.size_bytes))
         rest = MapTask(
@@ -245,33 +272,38 @@ class MapTask(Task, eq=False, kw_only=True):
         self.last = at
         self.following = rest
         self.size_bytes = kept_bytes
-        self.held = None  # that output has the records of both
+        # A held output would cover the records of both tasks.
+        self.held = None
         return rest
 
 
 class FinalTask(Task, eq=False):
-    """A task whose output is a part of the result."""
+    """A task whose output is part of the job's result."""
 
     transitions: ClassVar[Mapping[TaskState, Mapping[TaskStep, TaskState]]] = FINAL_TASK_TRANSITIONS
 
     part: OutputPart | None = None
     tally: Tally = Tally()
     winner_node: Member | None = None
-    counts: Counts = Counts()  # of the winner
+    counts: Counts = Counts()  # metrics of the winning attempt
 
     def replaced(self) -> None:
-        """Count as done, without any output: other tasks have its partitions."""
+        """Mark the task as committed with no output, because other tasks took its partitions."""
         self.state, self.part = TaskState.COMMITTED, OutputPart(0, b"", None)
         self.winner = AttemptId("", self.phase, self.index, 0)
 
 
 class ReduceTask(FinalTask, eq=False, kw_only=True):
-    """Reduces neighbouring partitions. After a division, the numbers are not in their order."""
+    """A task that reduces a contiguous range of partitions.
+
+    Once a reduce task has been divided, task indices no longer follow partition order.
+    """
 
     phase: ClassVar[str] = "reduce"
 
     first: int
-    last: int  # its partitions are first … last - 1
+    # The task covers the partitions in range(first, last).
+    last: int
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -279,7 +311,7 @@ class ReduceTask(FinalTask, eq=False, kw_only=True):
 
 
 class WholeTask(FinalTask, eq=False):
-    """The only map task of a job with one split, after it has also reduced."""
+    """The only task of a single-split job, once it has both mapped and reduced."""
 
     phase: ClassVar[str] = "map"
 
@@ -289,12 +321,13 @@ def still_pending(tasks: Iterable[Task]) -> list[Task]:
 
 
 class StoredOutput:
-    """Where a map task's output is, and where each partition begins in it."""
+    """The location of a map task's output, and the offset of each partition within it."""
 
     __slots__ = ("_plain_sizes", "counts", "kept", "name", "node", "offsets", "tally")
 
     def __init__(self, node: Member, output: MapOutput, tally: Tally) -> None:
-        self.kept = output.kept  # in the ring, so it is never lost
+        # A kept output is stored in the ring, so it is never lost.
+        self.kept = output.kept
         self.node = node
         self.name = output.name
         self.counts = output.counts
@@ -310,18 +343,18 @@ class StoredOutput:
         return self.offsets[last] - self.offsets[first]
 
     def sizes(self) -> list[int]:
-        """The sizes of the partitions before any compression."""
+        """Return the uncompressed size of each partition."""
         return list(self._plain_sizes or self._lengths())
 
     def stored_sizes(self) -> tuple[int, ...]:
-        """As in :class:`MapOutput`."""
+        """Return the compressed size of each partition, or () if the output is uncompressed."""
         return self._lengths() if self._plain_sizes else ()
 
     def _lengths(self) -> tuple[int, ...]:
         return tuple(end - start for start, end in pairwise(self.offsets))
 
     def source(self, first: int, last: int) -> Source | None:
-        """The place of partitions first … last - 1, or None if they are empty."""
+        """Return the location of partitions ``range(first, last)``, or None if they are empty."""
         length = self.length_bytes(first, last)
         if not length:
             return None
@@ -329,33 +362,40 @@ class StoredOutput:
 
 
 class LostOutput(NamedTuple):
-    """A map output that counted, and can count again if a restarted node finds it on its disk."""
+    """A committed map output that was lost. It is reused if a restarted node finds it on disk."""
 
     winner: AttemptId
     output: StoredOutput
-    tally: Tally  # with its left-out input records
+    tally: Tally  # includes the skipped records
 
 
 class NodeState(msgspec.Struct, eq=False):
-    """The scheduler's knowledge of one node."""
+    """The scheduler's view of one node."""
 
     member: Member
     slots: int
-    reader: bool  # false once it has lacked an input file
-    heard_s: float  # the last heartbeat, or when it got its first attempt
-    attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # in flight
-    # Tasks whose output this node has, in order
+    # Cleared once the node has reported a missing input file.
+    reader: bool
+    # Time of the last heartbeat, or of the first attempt that was sent to the node.
+    heard_s: float
+    attempts: dict[AttemptId, Attempt] = msgspec.field(default_factory=dict)  # attempts in flight
+    # Ordered set of the tasks whose output is stored on this node.
     outputs: dict[MapTask, None] = msgspec.field(default_factory=dict)
-    # Names of the map outputs from before its start; False for those that have counted since
+    # Map outputs that the node recovered after a restart: name -> whether it is still unclaimed.
     restored: dict[str, bool] = msgspec.field(default_factory=dict)
-    silent_since_s: float | None = None  # if its attempts were given up, until it is heard again
+    # Set when the node's attempts are abandoned for silence, and cleared when it responds again.
+    silent_since_s: float | None = None
     rest_until_s: float = 0.0
-    refusals: int = 0  # since it last accepted or ended an attempt
-    fetches_failed: int = 0  # how often an output could not be fetched from it
-    memory_bytes: int = 0  # of the processes that run its attempts, by its last report
-    taken_until_s: float = 0.0  # until when other jobs are assumed to have its slots
-    lag: float = 1.0  # how many times longer its tasks took lately than others
-    group: int = -1  # where Nodes has it
+    # Number of rejections since the node last accepted or finished an attempt.
+    refusals: int = 0
+    fetches_failed: int = 0  # number of failed fetches from this node
+    # Last reported memory usage of the workers that run this job's attempts on the node.
+    memory_bytes: int = 0
+    # Until this time, other jobs are assumed to occupy all of the node's slots.
+    taken_until_s: float = 0.0
+    # Moving average of the ratio of actual to expected task duration.
+    lag: float = 1.0
+    group: int = -1  # the node's current group in NodeTable
 
     @property
     def is_slow(self) -> bool:
@@ -367,26 +407,28 @@ class NodeState(msgspec.Struct, eq=False):
 
     @property
     def queued(self) -> int:
-        """How many attempts wait for a slot; negative if slots are free."""
+        """The number of attempts that are waiting for a slot. Negative if slots are free."""
         return len(self.attempts) - self.slots
 
     def next_to_run(self) -> Attempt | None:
-        """The attempt that has waited and now has a slot, or None."""
+        """Return the queued attempt for which a slot has just become free, or None."""
         newest = next(islice(self.attempts.values(), max(0, self.slots - 1), None), None)
         return newest if newest is not None and newest.waits else None
 
     def free_slot(self) -> int:
-        """The lowest slot without an attempt."""
+        """Return the index of the first unoccupied slot."""
         taken = {attempt.slot for attempt in self.attempts.values() if not attempt.waits}
         return next(slot for slot in range(len(taken) + 1) if slot not in taken)
 
     def outputs_named(self, names: Collection[str]) -> list[MapTask]:
-        """The tasks with these outputs: a node can keep one file for equal outputs."""
+        """Return the tasks that own the named outputs. Identical outputs can share one file."""
         return [task for task in self.outputs if task.output and task.output.name in names]
 
     def refused(self) -> float:
-        """Note a refusal, or a failure to reach the node. Returns how long to leave it alone,
-        longer each time. A busy node says itself when it has room again."""
+        """Record a rejection or connection failure, and return the backoff delay in seconds.
+
+        The delay grows exponentially. A busy node sends a notification when it has capacity again.
+        """
         rest_s = min(REST_S_MAX, REST_S_MIN * 2.0 ** min(self.refusals, 16))
         self.refusals += 1
         return rest_s

@@ -1,8 +1,8 @@
-"""Estimates the time that a job, or the current stage of a pipeline, still needs.
+"""Estimates the remaining time of a job, or of a pipeline's current stage.
 
-This is the only estimate: the bar, ``job.progress`` and the dashboard show it. It goes by the bytes
-that are done, and by the pace that this master has seen, so neither the number of tasks nor the
-time and the work of earlier masters change it.
+The progress bar, ``job.progress`` and the dashboard all show this estimate. It is based on the
+processed bytes and the throughput that the current master has observed, so it does not depend on
+the number of tasks, or on the time and work of earlier masters.
 """
 
 from __future__ import annotations
@@ -13,25 +13,28 @@ from map_reduce.messages import TimeLeft
 from map_reduce.scheduling.jobs.ledger import Ledger
 
 REPORT_S = 1.0
-"""Nodes report about this often, so times are only known this well. The first reports are left
-out: they have the first record of each slot, or all the work of adopted attempts."""
+"""Approximate interval between node reports, which limits the precision of time measurements.
+
+The first reports are ignored, since they include each slot's first record, or all earlier work of
+adopted attempts.
+"""
 
 WATCHED_S_MIN = 2.0
-"""A pace is measured over at least this time."""
+"""Minimum time over which throughput is measured."""
 
 RECENT_SHARE = 0.3
-"""The last part of the time, whose pace counts as the present pace."""
+"""The most recent fraction of the elapsed time, over which current throughput is measured."""
 
 SAMPLES_MAX = 128
 
 MAP_UNCERTAINTY = 1.2
-"""The factor by which the time can differ from the pace: slots do not all end together."""
+"""Uncertainty factor for the map phase's estimate, since slots finish at different times."""
 
 REDUCE_UNCERTAINTY = 1.4
-"""The same for reduce tasks, which are few, so the last one decides."""
+"""Uncertainty factor for the reduce phase, which has few tasks, so its last task dominates."""
 
 REDUCE_TO_MAP = 1 / 3
-"""Reducing takes at most about this share of the time of mapping; it is a guess."""
+"""A rough guess at the maximum ratio of reduce time to map time."""
 
 
 class _Sample(NamedTuple):
@@ -40,18 +43,19 @@ class _Sample(NamedTuple):
 
 
 class Pace:
-    """How fast one phase advances. Work that is lost adds to the rest, and leaves the pace."""
+    """Measures a phase's throughput. Lost work adds to the remainder, but not to the throughput."""
 
     def __init__(self) -> None:
         self._share: float | None = None
         self._gained = 0.0
         self._first_gain_s: float | None = None
         self._last_gain_s = self._now_s = 0.0
-        self._step_s = REPORT_S  # about how long slow records let the share stand still
+        # Approximate interval between progress updates, which is long if records are slow.
+        self._step_s = REPORT_S
         self._samples: list[_Sample] = []
 
     def note(self, share: float, now_s: float) -> None:
-        """Note the share of the phase that is done, 0 … 1."""
+        """Record the completed fraction of the phase, from 0 to 1."""
         if self._share is not None and share > self._share:
             self._gained += share - self._share
             if self._first_gain_s is None:
@@ -70,7 +74,7 @@ class Pace:
                 del samples[1::2]
 
     def estimate(self, uncertainty: float) -> TimeLeft | None:
-        """The time for the rest, by the whole pace and the present one; None if it is too early."""
+        """Estimate the remaining time from overall and recent throughput. None if too early."""
         if not self._samples or self._share is None:
             return None
         now_s = self._now_s
@@ -80,7 +84,9 @@ class Pace:
             return None
         recent_s = max(WATCHED_S_MIN, 4 * step_s, RECENT_SHARE * (now_s - first.at_s))
         earlier = [sample for sample in self._samples if sample.at_s <= now_s - recent_s]
-        spans = [  # how long each pace was measured, and how many times that is left
+        # For each measurement window: its duration, and the ratio of the remaining work to the work
+        # done in the window.
+        spans = [
             (now_s - sample.at_s, (1 - self._share) / (self._gained - sample.gained))
             for sample in (first, *earlier[-1:])
             if self._gained > sample.gained
@@ -94,13 +100,13 @@ class Pace:
 
 
 class TimeLeftEstimator:
-    """Follows both phases of a job or a stage."""
+    """Estimates the remaining time across the map and reduce phases of a job or stage."""
 
     def __init__(self, reduces: bool) -> None:
         self._reduces = reduces
         self._mapping = Pace()
         self._reducing = Pace()
-        self._mapped: float | None = 0.0  # None while it reduces
+        self._mapped: float | None = 0.0  # None during the reduce phase
 
     def note_mapped(self, share: float, now_s: float) -> None:
         self._mapped = share
@@ -121,7 +127,7 @@ class TimeLeftEstimator:
 
 
 def reduced_share(ledger: Ledger) -> float:
-    """How many of the bytes to reduce are reduced, by ended and running tasks."""
+    """Return the fraction of the reduce input that finished and running tasks have processed."""
     total = done = 0.0
     for task in ledger.finals:
         size_bytes = ledger.size_bytes(task)

@@ -1,15 +1,16 @@
 """Records which attempts ran where and when, in limited memory.
 
-Each slot of a node has a lane with its attempts, one after another. When there are too many
-attempts, neighbours in a lane are merged into one span if it is still short. The span keeps the
-number of its attempts and the time that they ran. The limit for "short" doubles each time::
+Each slot of a node has a *lane*: a row of the timeline that lists its attempts in sequence. When
+there are too many attempts, adjacent ones in a lane are merged into one span, provided that it is
+shorter than the current resolution. A span records its number of attempts and their total running
+time. The resolution doubles with each pass::
 
     ▐▌▐▌▐▌▐███████▌▐▌▐▌       6 attempts
     ▐▒▒▒▒▌▐███████▌▐▒▒▌       3 spans, of 3, 1 and 2 attempts
 
-So only details are lost that would be too small to see, and a job of 100,000 tasks takes no more
-memory than one of 2,000. In the same way, when there are too many marks of the job's progress,
-every second one is deleted, and from then on half as many are made.
+This only loses details that would be too small to see, and a job of 100,000 tasks takes no more
+memory than one of 2,000. Similarly, when there are too many progress samples (*marks*), every
+second one is deleted, and the sampling interval doubles.
 """
 
 from __future__ import annotations
@@ -34,20 +35,20 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.scheduling.jobs.tasks import Attempt, NodeState
 
 RESOLUTION_S = 0.001
-"""The limit for "short" at first."""
+"""Initial time resolution of the timeline: the maximum length of a merged span."""
 
 MARK_S = 0.1
-"""The time between two marks at first."""
+"""Initial interval between progress samples."""
 
 KINDS = ("map", "reduce", "stopped", "failed")
-"""If two merged attempts differ, the span shows the later of these kinds."""
+"""The kinds of spans. If merged attempts differ, the kind that is listed later wins."""
 
 MIXED_SHARE = 0.02
-"""From this share of the job's time on, short attempts are merged even if their kinds differ."""
+"""Once the resolution exceeds this fraction of the job's duration, different kinds merge too."""
 
 
 class _OpenSpan(msgspec.Struct):
-    """A span that can still grow."""
+    """A timeline span into which more attempts can still be merged."""
 
     from_s: float
     upto_s: float
@@ -57,10 +58,10 @@ class _OpenSpan(msgspec.Struct):
 
 
 class TimelineRecorder:
-    """Keeps the timeline of one job.
+    """Records the timeline of one job.
 
     Args:
-        began_s: when the job's master started, by the same clock as all other times.
+        began_s: when the job's master started, on the same clock as all other times.
     """
 
     def __init__(
@@ -108,7 +109,7 @@ class TimelineRecorder:
         busy: int,
         memory_bytes: int = 0,
     ) -> None:
-        """Add a mark of the job's progress. Due at ``next_mark_s``."""
+        """Add a progress sample. The caller should do so once ``next_mark_s`` has passed."""
         at_ms = _ms(now_s - self.began_s)
         earlier = self._earlier
         done = earlier.records + records, earlier.input_bytes + input_bytes, earlier.tasks + tasks
@@ -119,10 +120,10 @@ class TimelineRecorder:
         self.next_mark_s = now_s + self._mark_s
 
     def begin_stage(self, label: int, now_s: float) -> None:
-        """Count the progress of later marks on top of that of the last one.
+        """Start a new stage, whose progress is added to the last sample of the previous stage.
 
         Args:
-            label: the number under which people see the stage; 0 if they see only the job.
+            label: the stage number that users see, or 0 if they see only the job.
         """
         if label:
             self._stages.append((label, _ms(now_s - self.began_s)))
@@ -136,7 +137,7 @@ class TimelineRecorder:
         return lane
 
     def _try_merge(self, last: _OpenSpan, run: _OpenSpan, mixed: bool) -> bool:
-        """Merge two neighbours if the result is short. Returns whether it did."""
+        """Merge ``run`` into ``last`` if the result is short enough. Return whether it was."""
         if run.upto_s - last.from_s > self._resolution_s or (run.kind != last.kind and not mixed):
             return False
         last.upto_s = max(last.upto_s, run.upto_s)
@@ -157,7 +158,7 @@ class TimelineRecorder:
             self._spans = sum(map(len, self._lanes.values()))
 
     def snapshot(self, running: list[Attempt], now_s: float) -> Timeline:
-        """The whole timeline, with the attempts that are ``running``."""
+        """Return the full timeline, including the ``running`` attempts."""
         for attempt in running:
             self._lane(attempt.node, attempt.slot)
         order = sorted(self._lanes, key=_in_order)
@@ -179,7 +180,7 @@ class TimelineRecorder:
         return Timeline(lanes, spans, tuple(self._marks), self._hidden, tuple(self._stages))
 
     def brief(self, now_s: float) -> Timeline:
-        """A timeline short enough for every node to keep."""
+        """Return a condensed timeline that is small enough to store on every node."""
         short = TimelineRecorder(
             self.began_s, spans_max=BRIEF_SPANS_MAX, lanes_max=BRIEF_LANES_MAX, marks_max=0
         )
@@ -193,7 +194,8 @@ class TimelineRecorder:
         if short._spans > BRIEF_SPANS_MAX:
             short._make_coarser(now_s)
         step = -(-len(self._marks) // BRIEF_MARKS_MAX) or 1
-        short._marks = self._marks[::-step][::-1]  # includes the last mark
+        # Sample backwards, so that the last mark is always included.
+        short._marks = self._marks[::-step][::-1]
         return short.snapshot([], now_s)
 
     def _span(self, lane: int, run: _OpenSpan, kind: str) -> Span:
@@ -202,7 +204,7 @@ class TimelineRecorder:
 
 
 def _in_order(lane: tuple[Address, int]) -> tuple[int, int]:
-    """Sort lanes as their nodes are ordered on the ring."""
+    """Return a sort key that orders timeline rows by their node's ring position, then by slot."""
     return lane[0].identifier, lane[1]
 
 
