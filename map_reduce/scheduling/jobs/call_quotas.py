@@ -238,8 +238,8 @@ class CallShares:
             assert current is not None
             calls = int(min(calls, share.held_calls + free_calls))
             rate = min(rate, share.held_rate + free_rate)
-            step = 1e-9 if waiting and rate < current.rate_per_s else RATE_STEP
-            if math.isclose(rate, current.rate_per_s, rel_tol=step):
+            tolerance = 1e-9 if waiting and rate < current.rate_per_s else RATE_STEP
+            if math.isclose(rate, current.rate_per_s, rel_tol=tolerance):
                 rate = current.rate_per_s
             if (calls, rate) != (current.calls, current.rate_per_s):
                 free_calls -= max(0, calls - share.held_calls)
@@ -252,10 +252,10 @@ class CallShares:
 
         The keys are positions in ``_shares``, and are ordered by the attempts' input.
         """
-        paces = [share.pace_per_s for share in self._shares.values()]
-        if not any(map(math.isfinite, paces)):
+        rates = [share.pace_per_s for share in self._shares.values()]
+        if not any(map(math.isfinite, rates)):
             return {}
-        calls_soon = max(1.0, HANDOVER_S * sum(filter(math.isfinite, paces)))
+        calls_soon = max(1.0, HANDOVER_S * sum(filter(math.isfinite, rates)))
         part_max = min(1.0, PREFERRED_CALLS_MAX / self._limits.concurrency)
         ranked = sorted(enumerate(self._shares.items()), key=lambda each: _place(each[1][0]))
         return {
@@ -305,7 +305,8 @@ class CallShares:
     def _free(self, now_s: float) -> tuple[float, float]:
         """Return the unallocated concurrency and rate. Each is infinite if it is unlimited."""
         self._given_up = [entry for entry in self._given_up if entry[0] > now_s]
-        (calls, rate), limits = self.held(), self._limits
+        calls, rate = self.held()
+        limits = self._limits
         return (
             max(0, limits.concurrency - calls) if limits.concurrency else math.inf,
             max(0.0, limits.rate_per_s - rate) if limits.rate_per_s else math.inf,

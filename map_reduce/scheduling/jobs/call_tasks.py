@@ -52,10 +52,11 @@ def count_streamed_records(limits: CallLimits, lanes: int, record_s: float | Non
     Args:
         record_s: the last task's time per record, or None if no task has finished.
     """
-    at_once = math.ceil(limits.concurrency / lanes)
-    records: float = at_once
+    concurrency = math.ceil(limits.concurrency / lanes)
+    records: float = concurrency
     if record_s is not None:
-        records = max(at_once * min(at_once, ROUNDS_MIN), STREAMED_CALLS_S / max(record_s, 1e-6))
+        records_min = concurrency * min(concurrency, ROUNDS_MIN)
+        records = max(records_min, STREAMED_CALLS_S / max(record_s, 1e-6))
     if limits.rate_per_s:
         records = min(records, STREAMED_CALLS_S * limits.rate_per_s / lanes)
     return math.ceil(records)

@@ -119,9 +119,9 @@ class CommitBatcher:
             return True
         if not (self._maps or self._finals or self._failed_tasks or self._cuts):
             return False
-        waited_for = not (ledger.maps_missing or self.maps_written)  # by reduce tasks
-        waited_for = waited_for or (ledger.stage.streams and bool(self._maps))  # by the client
-        return waited_for or self.waiting >= GATHERED_MAX or now_s - self._since_s >= GATHER_S
+        reducers_wait = not (ledger.maps_missing or self.maps_written)
+        is_awaited = reducers_wait or (ledger.stage.streams and bool(self._maps))
+        return is_awaited or self.waiting >= GATHERED_MAX or now_s - self._since_s >= GATHER_S
 
     def batch(self, ledger: Ledger, ending: JobEnd | None = None) -> Commit:
         """Build a Commit from the collected entries or the job's outcome, and mark it in flight."""

@@ -151,9 +151,9 @@ class Ledger:
         win_bytes = WIN_BYTES + SIZE_BYTES * self.partitions + counters + self.tally.step_bytes_max
         if self.stage.is_map_only:
             win_bytes += KEPT_BYTES if with_samples else KEPT_BYTES // 2
-        of_shard = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
-        of_memory = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
-        return max(0, min(of_shard - maps_per_shard(self.partitions), of_memory))
+        shard_limit = SHARD_BYTES_MAX // win_bytes - self._parts_in_shard[self._shard_of(task)]
+        memory_limit = DIVIDED_CELLS_MAX // self.partitions - self.maps_total
+        return max(0, min(shard_limit - maps_per_shard(self.partitions), memory_limit))
 
     def _shard_of(self, task: MapTask) -> int:
         return task.index // maps_per_shard(self.partitions)

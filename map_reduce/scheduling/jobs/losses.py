@@ -56,13 +56,13 @@ class LossTracker:
     def note_lost_sources(self, attempt: Attempt, sources: Sequence[Source]) -> str:
         """Record that a reduce attempt could not use these sources, and return a description."""
         task = attempt.task
-        at = attempt.node.member
+        member = attempt.node.member
         if task.losses:
-            task.avoid |= {at}
+            task.avoid |= {member}
         first = sources[0]
         more = len(sources) - 1
         others = f", nor {more} more" if more else ""
-        return f"{at} could not fetch or use {first.name} from {first.node}{others}"
+        return f"{member} could not fetch or use {first.name} from {first.node}{others}"
 
     def unusable(self, sources: Iterable[Source]) -> Iterator[tuple[NodeState, list[MapTask]]]:
         """Yield each node with unusable sources, and the tasks whose outputs on it count as lost.
@@ -116,6 +116,7 @@ class LossTracker:
             lost.name, tuple(lost.sizes()), lost.counts, tally, stored_sizes=lost.stored_sizes()
         )
         self._ledger.commit(task, winner, node.member, output)
-        node.outputs[task], node.restored[lost.name] = None, False
+        node.outputs[task] = None
+        node.restored[lost.name] = False
         self._commits.won(task, now_s)
         self._progress.add(lost.counts)

@@ -114,9 +114,9 @@ class NodeTable:
         """Update the average task duration, which determines how many attempts are queued."""
         usual_s = seconds if self._usual_s is None else self._usual_s
         self._usual_s = usual_s + TASK_TIME_WEIGHT * (seconds - usual_s)
-        are_short = self._usual_s < SHORT_TASK_S * (
-            2 if self.has_short_tasks else 1
-        )  # 2: hysteresis
+        # The threshold is higher once tasks count as short, so that the state does not flap.
+        threshold_s = SHORT_TASK_S * (2 if self.has_short_tasks else 1)
+        are_short = self._usual_s < threshold_s
         if are_short != self.has_short_tasks:
             self.has_short_tasks = are_short
             for node in self:

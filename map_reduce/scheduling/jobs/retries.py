@@ -136,7 +136,9 @@ class RetryPolicy:
         return len(evidence.confirmed) < len(task.evidence.confirmed) <= DOUBTFUL_MAX
 
     def _skip_record(self, task: Task, suspect: Suspect) -> Failure | None:
-        task.endings, task.unfit, task.last_crash = (), frozenset(), None
+        task.endings = ()
+        task.unfit = frozenset()
+        task.last_crash = None
         if any(_same(suspect, known) for known in task.known_bad):
             # The attempt, such as a backup, started before the record was known to be bad.
             return None
@@ -184,11 +186,11 @@ class RetryPolicy:
         records_skipped -= tally.further_items - ledger.stage.earlier.further_items
         keys_skipped = tally.keys_skipped - ledger.stage.earlier.keys_skipped
         records = ledger.stage.step_items or ledger.records + ledger.stage.saved_items
-        for whole, skipped, total, what in (
+        for is_complete, skipped, total, what in (
             (mapped, records_skipped - tally.records_kept, records, "records"),
             (reduced, keys_skipped, ledger.keys + keys_skipped, "keys"),
         ):
-            if whole and skipped > rules.skips_share_max * total:
+            if is_complete and skipped > rules.skips_share_max * total:
                 part = f"{round(skipped, 2):.12g} of {total} {what} ({100 * skipped / total:.3g} %)"
                 allowed = f"at most {100 * rules.skips_share_max:g} % may be"
                 examples = tally.shown().skipped

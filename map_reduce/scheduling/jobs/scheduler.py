@@ -272,9 +272,11 @@ class JobScheduler:
         self.timeline = timeline or TimelineRecorder(now_s)
         self.timeline.begin_stage(stage.label, now_s)
 
-        on = limits.backups if spec.rules.backups is None else spec.rules.backups
-        self.backups = BackupPolicy(self.timeout_s, on and stage.calls is None)
-        self.ledger.reduces_per_slot = 0 if on or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
+        allows_backups = limits.backups if spec.rules.backups is None else spec.rules.backups
+        self.backups = BackupPolicy(self.timeout_s, allows_backups and stage.calls is None)
+        self.ledger.reduces_per_slot = (
+            0 if allows_backups or stage.reduces_quickly else REDUCE_TASKS_PER_SLOT
+        )
         counts = [*map(count_split_records, spec.splits)]
         records = sum(filter(None, counts))
         total = 0 if None in counts else records
@@ -416,10 +418,10 @@ class JobScheduler:
         progress = self._progress
         missing = ledger.maps_missing + ledger.finals_missing
         tasks = ledger.maps_total + len(ledger.finals) - ledger.replaced - missing
-        at_work = [attempt.node for attempt in self.attempts.values() if not attempt.is_queued]
-        memory_bytes = sum(node.memory_bytes for node in set(at_work))
+        busy_nodes = [attempt.node for attempt in self.attempts.values() if not attempt.is_queued]
+        memory_bytes = sum(node.memory_bytes for node in set(busy_nodes))
         done = (progress.records, progress.input_bytes, tasks)
-        self.timeline.mark(self._now_s, *done, len(at_work), memory_bytes)
+        self.timeline.mark(self._now_s, *done, len(busy_nodes), memory_bytes)
 
     def awake_time_s(self, now_s: float) -> float:
         """Convert a time to the scheduler's own clock, which excludes process pauses (rule 10)."""
@@ -906,7 +908,8 @@ class JobScheduler:
         """Commit a held output if it is confirmed and still available. Otherwise requeue its
         task."""
         if task.evidence.confirmed.issuperset(held.doubtful):
-            task.held, node = None, held.attempt.node
+            task.held = None
+            node = held.attempt.node
             if self.nodes.get(node.member) is node and self.ledger.fits(task, held.output):
                 self._accept(task, held.attempt, held.output)
                 return
@@ -1004,10 +1007,10 @@ class JobScheduler:
             if attempt.taken and self._offer_slots(attempt):
                 self._effects.append(Share(attempt.node.member, attempt.id))
         # If a commit is stuck, the problem is the ledger's storage, so do not blame the nodes.
-        at_work = self.commits.in_flight is not None or any(
+        is_active = self.commits.in_flight is not None or any(
             attempt.taken for attempt in self.attempts.values()
         )
-        failure = self._stall_timeout.check(now_s, self.nodes, self._queue, at_work)
+        failure = self._stall_timeout.check(now_s, self.nodes, self._queue, is_active)
         if failure is not None:
             self._fail(failure)
 

@@ -129,8 +129,8 @@ class BackupPolicy:
 
         The caller must start each backup before requesting the next one.
         """
-        room = backups_max(idle.slots_total) - sum(other.backup for other in attempts.values())
-        if not self.on or room <= 0:
+        capacity = backups_max(idle.slots_total) - sum(other.backup for other in attempts.values())
+        if not self.on or capacity <= 0:
             return
         without_backup = [
             other
@@ -141,8 +141,8 @@ class BackupPolicy:
             node = choose_backup_node(attempt, idle.nodes)
             if node is not None:
                 yield attempt.task, node
-                room -= 1
-                if not room:
+                capacity -= 1
+                if not capacity:
                     return
 
     def to_move(

@@ -205,9 +205,9 @@ class StageSequence:
         stored = compress(inputs, (read.stage for read in stage.inputs))
         self._stored_input = stage_totals.InputSize.of(chain.from_iterable(stored))
         input_bytes = sum(map(get_split_bytes, splits))
-        each_bytes = STORED_PARTITION_BYTES if stage.samples else PARTITION_INPUT_BYTES
-        shuffled = partitions_for(len(splits), plan.slots, input_bytes, each_bytes)
-        partitions = 1 if stage.is_map_only else shuffled
+        partition_bytes = STORED_PARTITION_BYTES if stage.samples else PARTITION_INPUT_BYTES
+        shuffle_partitions = partitions_for(len(splits), plan.slots, input_bytes, partition_bytes)
+        partitions = 1 if stage.is_map_only else shuffle_partitions
         items_stage = 0 if stage.calls is None else stage.calls.items_stage
         tasks = StageTasks(
             self.number,

@@ -80,15 +80,15 @@ class PartStream:
         fails again.
         """
         cut_off = self._divider.cut_off
-        together = self._ledger.stage.records_at_a_time
+        batch_size = self._ledger.stage.records_at_a_time
         task.endings = ()
         task.is_repeat = True
         if failed.suspect is not None:
             return cut_off(task, failed.record)
         if failed.retry:
             return False
-        cut_off(task, failed.record + together)
-        if not cut_off(task, (task.first + failed.record + together) // 2):
+        cut_off(task, failed.record + batch_size)
+        if not cut_off(task, (task.first + failed.record + batch_size) // 2):
             return False
         assert task.following is not None
         queue.put_back(task.following, in_order=True)

@@ -201,10 +201,10 @@ class JobTally:
         kept = chain.from_iterable(self._kept[task] for task in sorted(self._kept))
         counters = tuple(sorted(self.counters.items()))
         stacks = sorted(self._stacks.items(), key=lambda item: -item[1])[:STACKS_MAX]
-        left_out = self.records_skipped, self.keys_skipped, tuple(kept)
+        skips = self.records_skipped, self.keys_skipped, tuple(kept)
         return Tally(
             counters,
-            *left_out,
+            *skips,
             tuple(stacks),
             self._uncertain,
             warnings=self._warnings,

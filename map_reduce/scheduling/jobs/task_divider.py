@@ -80,9 +80,9 @@ class TaskDivider:
             return
         length = task.end - task.first
         waiting = len(queue) + 1
-        if records >= length or not (room := self._ledger.room_for_parts(task)):
+        if records >= length or not (capacity := self._ledger.room_for_parts(task)):
             return
-        records = max(records, length * waiting // room)
+        records = max(records, length * waiting // capacity)
         records += -records % self._ledger.stage.records_at_a_time
         if records < length:
             at = task.first + records
@@ -97,8 +97,8 @@ class TaskDivider:
 
     def cut_off(self, task: MapTask, record: int) -> bool:
         """Truncate a task before ``record``. Return False if that is impossible or empties it."""
-        together = self._ledger.stage.records_at_a_time
-        at = record - (record - task.first) % together if together else task.first
+        batch_size = self._ledger.stage.records_at_a_time
+        at = record - (record - task.first) % batch_size if batch_size else task.first
         is_inside = task.first < at and (task.end is None or at < task.end)
         if not is_inside or task.settled or not self._ledger.room_for_parts(task):
             return False

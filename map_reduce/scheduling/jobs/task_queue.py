@@ -158,17 +158,17 @@ def assign_tasks(
     candidates = nodes.with_room(queue.readers_only, queueing=len(queue) > slots)
     # Prefer nodes that have mapped for this job, whose workers have already loaded its functions.
     candidates.sort(key=lambda node: not node.outputs)
-    rooms = [(node.is_slow, node.load, False, order, node) for order, node in enumerate(candidates)]
-    heapq.heapify(rooms)
+    heap = [(node.is_slow, node.load, False, order, node) for order, node in enumerate(candidates)]
+    heapq.heapify(heap)
     sources = 0
-    while rooms and queue and sources < sources_max:
-        slow, load, has_passed, order, node = heapq.heappop(rooms)
+    while heap and queue and sources < sources_max:
+        slow, load, has_passed, order, node = heapq.heappop(heap)
         if node.queued >= 0 and (slow or len(queue) <= slots):
             # Do not queue tasks on a slow node, or when few tasks remain.
             continue
         position = queue.find_local(node, nodes, 1 if in_order else LOOK_AHEAD)
         if position is None and not has_passed:
-            heapq.heappush(rooms, (slow, load, True, order, node))
+            heapq.heappush(heap, (slow, load, True, order, node))
             continue
         task = queue.take(node, nodes, position or 0)
         if task is None:
@@ -177,4 +177,4 @@ def assign_tasks(
         if isinstance(task, ReduceTask):
             sources += sources_each
         if node.queued < nodes.queued_max(node):
-            heapq.heappush(rooms, (slow, node.load, False, order, node))
+            heapq.heappush(heap, (slow, node.load, False, order, node))

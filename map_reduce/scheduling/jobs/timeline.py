@@ -168,7 +168,7 @@ class TimelineRecorder:
             for key, runs in self._lanes.items()
             for run in runs
         )
-        at_work = (
+        active = (
             self._span(
                 number, _OpenSpan(live.since_s, now_s, now_s - live.since_s, 1, 0), "running"
             )
@@ -176,7 +176,7 @@ class TimelineRecorder:
             if (number := numbers.get((live.node.member.address, live.slot))) is not None
         )
         lanes = tuple(Lane(*key) for key in order)
-        spans = tuple(chain(ended, at_work))
+        spans = tuple(chain(ended, active))
         return Timeline(lanes, spans, tuple(self._marks), self._hidden, tuple(self._stages))
 
     def brief(self, now_s: float) -> Timeline:
