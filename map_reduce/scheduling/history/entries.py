@@ -1,7 +1,7 @@
-"""Builds and encodes the history's entry for an ended job.
+"""Builds and encodes the history entry for a finished job.
 
-The job's record contains all that is remembered before any node learns of the end, so every node
-that reads the record builds the same entry.
+All of an entry's data is in the job's record before any node learns that the job has finished, so
+every node that reads the record builds the same entry.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from map_reduce.util.environment import Secrets, known_secrets
 from map_reduce.util.redaction import redact, redact_links
 
 STEPS_MIN = 20
-"""If a line is too long, it loses other data before it has fewer steps."""
+"""Number of steps below which an oversized entry drops other data instead of more steps."""
 
 PAST_BYTES_MAX = 32 << 10
-"""The limit for one job; longer entries are shortened."""
+"""Maximum encoded size of one history entry. Larger entries are shortened."""
 
 STAGE_NAME_CHARACTERS_MIN = 20
-"""Names of stages are cut to this length before other data is left out."""
+"""Length to which stage names in an oversized entry are truncated before other data is dropped."""
 
 
 class SkimmedPastJob(PastJobStart, frozen=True, array_like=True):
@@ -52,7 +52,7 @@ class SkimmedPastJob(PastJobStart, frozen=True, array_like=True):
 
 
 def redact_entry(job: PastJob) -> PastJob:
-    """Return a job without secrets in its texts. Lines of earlier versions can contain some."""
+    """Return a job with secrets redacted from its strings. Older versions could store some."""
     replace = msgspec.structs.replace
     failure = job.failure
     if failure is not None:
@@ -74,7 +74,7 @@ def redact_entry(job: PastJob) -> PastJob:
 
 
 def without_secrets(job: PastJob) -> PastJob:
-    """Return a job as it is stored, also without pickles that contain a secret."""
+    """Prepare a job for storage: redact its strings, and drop pickles that contain a secret."""
 
     def safe(pickled: bytes) -> bytes:
         text = pickled.decode("latin-1")
@@ -92,8 +92,9 @@ def without_secrets(job: PastJob) -> PastJob:
 
 
 def _without_variables(job: PastJob, secrets: Secrets) -> PastJob:
-    """Conceal the values in a job's pickles, and mask them in all else, such as its counters."""
-    from map_reduce.scheduling.jobs import redaction  # late: many programs have no secret
+    """Conceal secret values in a job's pickles, and mask them elsewhere, as in counter names."""
+    # Imported lazily, because many programs have no secrets.
+    from map_reduce.scheduling.jobs import redaction
     from map_reduce.util.secret_values import mask
 
     failure = redaction.conceal_failure(job.failure, secrets)
@@ -103,7 +104,7 @@ def _without_variables(job: PastJob, secrets: Secrets) -> PastJob:
 
 
 def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
-    """Build a job's entry from the end that its record contains."""
+    """Build a job's history entry from the outcome in its record."""
     tally = ending.tally
     return PastJob(
         job_id=job_id,
@@ -123,10 +124,10 @@ def build_entry(job_id: str, epoch: int, ending: JobEnd) -> PastJob:
 
 
 def entry_from_record(job_id: str, value: bytes | None) -> PastJob | None:
-    """Build a job's entry from its record's value. Returns None if the job has not ended.
+    """Build a history entry from a job record's value. Return None if the job has not finished.
 
     Raises:
-        ProtocolError: the value is not that of a job's record.
+        ProtocolError: the value is not a valid job record.
     """
     lease = Lease.decode(value)
     ending = JobState.decode(lease.payload).ending
@@ -145,7 +146,7 @@ def encode_entry(job: PastJob) -> bytes:
 
 
 def decode_entry(line: bytes) -> PastJob:
-    """Decode a line of the history. Raises ProtocolError if it is damaged."""
+    """Decode a line of the history. Raises ProtocolError if it is corrupt."""
     try:
         return json_decoder(PastJob).decode(line)
     except NOT_DECODABLE as error:
@@ -153,7 +154,7 @@ def decode_entry(line: bytes) -> PastJob:
 
 
 def _shorten(job: PastJob) -> PastJob:
-    """Leave out some of the least useful data."""
+    """Return a smaller history entry, without some of its least useful data."""
     replace = msgspec.structs.replace
     tally = job.tally
     failure = job.failure
@@ -183,7 +184,8 @@ def _shorten(job: PastJob) -> PastJob:
         return replace(job, failure=replace(failure, output=""))
     if has_long_stages and name_length:
         return _shorten_stages(job, name_length // 2)
-    if len(job.command) > PAST_BYTES_MAX // 8:  # a part of a command must not be run
+    # Drop the command entirely, since a truncated command must never be run.
+    if len(job.command) > PAST_BYTES_MAX // 8:
         return replace(job, command="")
     if failure is not None and len(failure.message) > len(job.name):
         half = failure.message[: len(failure.message) // 2]
@@ -198,7 +200,7 @@ def _shorten(job: PastJob) -> PastJob:
 
 
 def _shorten_stages(job: PastJob, name_length: int) -> PastJob:
-    """Cut the names of the stages, and round their floats, which have many digits in JSON."""
+    """Truncate the stage names, and round the stages' floats, which are long in JSON."""
     stages = (
         msgspec.structs.replace(
             stage,

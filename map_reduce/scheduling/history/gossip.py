@@ -1,8 +1,8 @@
 """Fetches the history entries that this node has missed from other nodes.
 
-The master sends a job's entry with the end of the job, which every node receives anyway. A node
-that was away or is new asks, one after another, the members at the distances 1, 2, 4, 8 … from it,
-as in Chord. So an entry reaches all n nodes in about log n rounds.
+The master includes a job's entry in the message that announces its outcome, which every node
+receives anyway. A node that is new or was offline polls the members at distances 1, 2, 4, 8 … in
+turn, as in Chord, so an entry spreads to all n nodes in about log n rounds.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ log = logging.getLogger("map_reduce.jobs.history.gossip")
 
 
 NEWS_S, NEWS_SOON_S = 10.0, 0.5
-"""The pauses between questions. The second applies while nodes have news or were never asked."""
+"""Polling intervals. The short one applies while peers have new entries or were never polled."""
 
 
 class HistoryGossip:
-    """Fetches other nodes' history, a step at a time. ``pause_s``: when to take the next step."""
+    """Polls other nodes for history entries. ``pause_s`` is the delay until the next step."""
 
     def __init__(
         self, history: History, peers: Peers, nodes: Callable[[], Sequence[NodeSlots]]
@@ -40,12 +40,13 @@ class HistoryGossip:
         self._round = 0
 
     def step(self) -> None:
-        """Ask the next node. If it does not answer, its neighbours deal with that."""
+        """Poll the next peer. Detecting an unresponsive peer is left to its ring neighbours."""
         self.pause_s = NEWS_S
         others = [*fingers(self._peers.member, [node.member for node in self._nodes()])]
         self._cursors = {peer: cursor for peer, cursor in self._cursors.items() if peer in others}
         if not others:
-            self.pause_s = NEWS_SOON_S  # this node may have just joined
+            # This node may have just joined the ring, so try again soon.
+            self.pause_s = NEWS_SOON_S
             return
         self._round += 1
         peer = others[self._round % len(others)]
@@ -62,11 +63,11 @@ class HistoryGossip:
 
 
 class GossipCursor(NamedTuple):
-    """How far this node has read another node's history.
+    """The position up to which this node has read another node's history.
 
     Attributes:
-        life: identifies the other node's process, whose numbers begin anew after a restart.
-        upto: the number of the last entry that was read.
+        life: identifies the other node's process, whose sequence numbers reset when it restarts.
+        upto: the sequence number of the last entry that was read.
     """
 
     life: int = 0
@@ -74,14 +75,14 @@ class GossipCursor(NamedTuple):
 
 
 class MissedEntries(NamedTuple):
-    """A node's answer: lines about jobs that were unknown here, and where to continue."""
+    """The history lines that a peer had and this node did not, and the cursor to resume from."""
 
     lines: tuple[bytes, ...]
     cursor: GossipCursor
 
 
 def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
-    """The members at the distances 1, 2, 4 … from this one on the ring."""
+    """Yield the members at distances 1, 2, 4 … from ``me`` on the ring."""
     ring = sorted({me, *members}, key=lambda member: (member.identifier, member))
     place = ring.index(me)
     distance = 1
@@ -93,10 +94,10 @@ def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
 def fetch_missed(
     peer: Member, cursor: GossipCursor, knows: Callable[[str], bool]
 ) -> Procedure[MissedEntries]:
-    """Ask a node for ended jobs that are unknown here, in batches.
+    """Fetch the history entries that this node is missing from a peer, in batches.
 
     Raises:
-        ClusterError: the node does not answer, or refuses.
+        ClusterError: the peer did not respond, or rejected a request.
     """
     reply = yield Ask(peer, NewPastJobs(*cursor))
     if not isinstance(reply, PastJobIds):

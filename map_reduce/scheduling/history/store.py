@@ -1,20 +1,20 @@
-"""Keeps a history of ended jobs, in two files of a folder.
+"""Stores the history of finished jobs in two files.
 
-    jobs.jsonl           one line of JSON for each job, the latest last
-    jobs-before.jsonl    the previous file: jobs.jsonl is renamed when it is full or too old
+    jobs.jsonl           one line of JSON per job, newest last
+    jobs-before.jsonl    the previous file: jobs.jsonl is rotated when it is full or too old
 
-**Several processes** can write to one folder at once, for example scripts of one user. Each line is
-added by one call in append mode, so lines do not mix. It has a line end before and after it, so a
-line that a crash has cut off damages no other. A process that renames a file holds its lock, and
-first checks that the file still has that name.
+**Several processes**, such as one user's scripts, can write to the same folder concurrently. Each
+line is added with a single write in append mode, so lines never interleave. It has a newline both
+before and after it, so a line that is truncated by a crash corrupts no other line. To rotate a
+file, a process locks it, and first checks that it has not been renamed already.
 
-**The first line of a job counts,** unless it is *provisional*: that of a loop whose script was
-absent. Any later end replaces that one.
+**A job's first line wins,** unless it is *provisional*, which means that it belongs to a loop whose
+script had disconnected. Any later outcome replaces a provisional line.
 
-**In memory** is only the position of each job's line, about 300 bytes a job. Lines of other
-processes are read when a client asks.
+**Only an index is kept in memory:** the position of each job's line, at about 300 bytes per job.
+Lines from other processes are read when a client queries the history.
 
-Files are not synchronised to the disk: what one node loses in a power cut, the others still have.
+Files are not fsynced. If one node loses entries in a power failure, the others still have them.
 """
 
 from __future__ import annotations
@@ -65,57 +65,60 @@ PREVIOUS_FILE = "jobs-before.jsonl"
 
 
 FILE_BYTES_MAX = 32 << 20
-"""The size of each of the two files, even if it has few jobs."""
+"""Size at which the history file is rotated, even if it contains few jobs."""
 
 
 LINE_BYTES_MIN = 200
-"""A file can have too many jobs only if it has this many bytes for each of ``jobs_max``."""
+"""Lower bound on a line's size. Lines are not counted in a file too small for ``jobs_max``."""
 
 
 COUNTS = 100
-"""The jobs of a file are counted again after it has grown by this part of its smallest full size.
-Most scripts write one line, and need not read the whole file for it."""
+"""A file's lines are recounted whenever it grows by ``1 / COUNTS`` of its minimum full size.
+
+Most scripts write a single line, and should not have to read the whole file to do so.
+"""
 
 
 HEAD_BYTES = len('\n["') + 64
-"""The start of a file, with the id of its first job, identifies it under any name."""
+"""Length of the prefix that identifies a file across renames. It contains the first job id."""
 
 
 CHUNK_BYTES = 1 << 20
 
 
 GATHER_S = 0.05
-"""Lines that come within this time are written together, if no job needs to wait for the disk."""
+"""How long the background writer waits to batch history lines into one write."""
 
 
 WRITE_S_MAX = 1.0
-"""Closing waits at most this long for a disk that does not answer."""
+"""Maximum time to wait for an unresponsive disk when closing the history."""
 
 
 DAY_S = 86400.0
 
 LISTED_STAGES_MAX = 2000
-"""A page of jobs ends after this many stages of pipelines, so that it fits into a message."""
+"""Soft limit on the total number of stages in a page of jobs, so that it fits in a message."""
 
 UNREAD_MAX = 1000
-"""After this many added lines, the index is read from the files again."""
+"""Number of appended lines after which the index is refreshed from the files."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
 
 class _LinePlace(msgspec.Struct, gc=False):
-    """The position of a job's line."""
+    """The location of a job's line in the history files."""
 
     head: bytes
     offset: int
     length_bytes: int
     ended_at_s: float
-    number: int  # in the order in which this process learnt of them
+    # Sequence number, in the order in which this process indexed the lines.
+    number: int
     is_provisional: bool
 
 
 class _LineKey(msgspec.Struct, array_like=True, gc=False):
-    """The first fields of a line."""
+    """The leading fields of a history line, which are enough to index it."""
 
     job_id: str
     name: str
@@ -136,23 +139,23 @@ class _LineKey(msgspec.Struct, array_like=True, gc=False):
 
 
 class _FileStats(msgspec.Struct):
-    """The age and the counted lines of the file that is being written."""
+    """The age and line count of the current history file, which determine when to rotate it."""
 
-    first_s: float  # when its first job ended
+    first_s: float  # when the file's first job finished
     upto: int = 0
     line_ends: int = 0
 
 
 class History:
-    """The history of ended jobs in one folder. Safe to use from many threads.
+    """The history of finished jobs in one folder. Thread-safe.
 
-    Problems with the files are logged once, and raise nothing.
+    I/O errors are logged once, and never raised.
 
     Args:
-        folder: created with the first line if it is missing.
-        jobs_max: how many jobs to keep, the latest ones; 0 keeps none.
-        days_max: how many days to keep them. The files can have twice as many jobs, twice as old.
-        later: write in a thread, so that a job never waits for the disk.
+        folder: created on the first write if it does not exist.
+        jobs_max: how many of the most recent jobs to keep. 0 disables the history.
+        days_max: how many days to keep jobs. The files can hold up to twice both limits.
+        later: whether to write in a background thread, so that a job never waits for the disk.
         command: returns the command line that started the program.
     """
 
@@ -174,22 +177,25 @@ class History:
         self._command = command
         self._wall_s = wall_s
         self._life = random.Random().getrandbits(40)
-        self._lock = threading.Lock()  # guards the files and the next attributes
+        self._lock = threading.Lock()  # guards the files and the following attributes
         self._places: dict[str, _LinePlace] = {}
-        self._order: list[tuple[float, str]] = []  # sorted by the time of their end
+        self._order: list[tuple[float, str]] = []  # sorted (end time, job id) pairs
         self._read: dict[bytes, int] = {}  # how far each file has been read
-        self._unread: set[str] = set()  # final lines that were written since then
+        # Jobs whose final line was written after the index was last refreshed.
+        self._unread: set[str] = set()
         self._number = 0
         self._counted: dict[bytes, _FileStats] = {}
         self._failed = self._closed = False
-        self._starting = threading.Lock()  # guards the writer; not held while writing
+        # This lock guards the writer thread's startup. It is not held by that thread while it
+        # writes.
+        self._starting = threading.Lock()
         self._waiting: deque[PastJob] = deque()
         self._wake = threading.Event()
         self._closing = threading.Event()
         self._writer: threading.Thread | None = None
 
     def note(self, job: PastJob) -> bytes:
-        """Add a job to the history. Returns the line to send to other nodes."""
+        """Add a job to the history. Return the line to send to other nodes, or b"" if none."""
         if not self.jobs_max:
             return b""
         job = without_secrets(job)
@@ -210,7 +216,7 @@ class History:
         return b""
 
     def add(self, lines: Sequence[bytes]) -> None:
-        """Keep lines from other nodes, unless they are known here."""
+        """Add history lines from other nodes, skipping jobs that are already known."""
         if not self.jobs_max:
             return
         with self._lock:
@@ -228,7 +234,7 @@ class History:
                 self._append(new)
 
     def knows(self, job_id: str) -> bool:
-        """Whether the history has the final end of this job. Always True if no jobs are kept."""
+        """Return whether a job's final outcome is stored. Always True if history is disabled."""
         if not self.jobs_max:
             return True
         with self._lock:
@@ -241,15 +247,18 @@ class History:
         return job_id in self._places and not self._places[job_id].is_provisional
 
     def has(self, job: PastJob) -> bool:
-        """Whether the history has this end of the job, by this master."""
+        """Return whether the history has an entry for this job with the same epoch and end time."""
         stored = map(decode_entry, self.get_lines(GetPastJobs((job.job_id,))).lines)
         return any(
             (other.epoch, other.ended_at_s) == (job.epoch, job.ended_at_s) for other in stored
         )
 
     def close(self) -> None:
-        """Write waiting lines, without waiting for a disk that does not answer. Later ones are not
-        written, because the folder can be a temporary one that is deleted next."""
+        """Flush the queued lines, with a timeout in case the disk is unresponsive.
+
+        Lines that are added later are dropped, because the folder may be temporary and about to be
+        deleted.
+        """
         self._closing.set()
         self._wake.set()
         with self._starting:
@@ -260,7 +269,7 @@ class History:
             self._lock.release()
 
     def list_jobs(self, message: ListPastJobs) -> PastJobLines:
-        """A page of ended jobs, the latest first."""
+        """Return a page of finished jobs, newest first."""
         self._write_waiting()
         with self._lock, self._files() as files:
             at = bisect_left(self._order, (message.before_s, message.before_id))
@@ -281,14 +290,14 @@ class History:
             return PastJobLines(tuple(entries), False, len(self._order))
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:
-        """The full lines of some jobs."""
+        """Return the complete history lines of the requested jobs."""
         self._write_waiting()
         with self._lock, self._files() as files:
             lines = (self._line(job_id, files) for job_id in message.job_ids)
             return PastJobs(tuple(line for line in lines if line is not None))
 
     def news(self, message: NewPastJobs) -> PastJobIds:
-        """The jobs that were added since another node asked last."""
+        """Return the ids of the jobs that were added since another node's last poll."""
         with self._lock, self._files():
             after = message.upto if message.life == self._life else 0
             later = []
@@ -315,11 +324,12 @@ class History:
 
     @contextmanager
     def _files(self) -> Iterator[dict[bytes, int]]:
-        """Open the two files, update the index from them, and return their descriptors."""
+        """Open both history files, refresh the index, and yield their descriptors."""
         with ExitStack() as opened:
             files: dict[bytes, int] = {}
             try:
-                # In this order, a file that is renamed meanwhile is seen twice instead of never.
+                # In this order, a file that is rotated concurrently is seen twice rather than
+                # missed.
                 for path in (self._new, self._before):
                     try:
                         file = opened.enter_context(open(path, "rb", buffering=0, opener=DELETABLE))
@@ -364,7 +374,8 @@ class History:
         if (known := self._places.get(key.job_id)) is not None:
             if not key.replaces(known):
                 return
-            del self._places[key.job_id]  # so that it becomes the latest news
+            # Reinsert the job at the end, so that polling nodes see it as new.
+            del self._places[key.job_id]
             self._order.remove((known.ended_at_s, key.job_id))
         self._number += 1
         place = _LinePlace(
@@ -399,7 +410,8 @@ class History:
         while self._waiting:
             try:
                 job = self._waiting.popleft()
-            except IndexError:  # another thread was faster
+            except IndexError:
+                # Another thread emptied the queue first.
                 break
             lines.append(encode_entry(msgspec.structs.replace(job, command=self._command())))
         if lines:
@@ -435,7 +447,8 @@ class History:
         if counted.first_s < self._oldest_s or size_bytes > FILE_BYTES_MAX:
             return True
         full_bytes_min = LINE_BYTES_MIN * self.jobs_max
-        end = os.lseek(descriptor, 0, os.SEEK_CUR)  # of what was added here
+        # After an append, the file offset is the end of the data that this process wrote.
+        end = os.lseek(descriptor, 0, os.SEEK_CUR)
         step_bytes = full_bytes_min // COUNTS or 1
         if end < full_bytes_min or end // step_bytes == (end - added_bytes) // step_bytes:
             return False
@@ -445,7 +458,7 @@ class History:
         return counted.line_ends >= 2 * self.jobs_max
 
     def _rotate(self, descriptor: int) -> None:
-        """Rename the file, unless another process is renaming it or has done so."""
+        """Rotate the current file, unless another process is rotating it or already has."""
         try:
             lock_file(descriptor)
         except BlockingIOError:
@@ -461,7 +474,7 @@ class History:
 
 
 def _decode(line: bytes, kind: type[T]) -> T | None:
-    """Decode a line, or return None if it is damaged or incomplete."""
+    """Decode a line, or return None if it is corrupt or incomplete."""
     try:
         return json_decoder(kind).decode(line)
     except NOT_DECODABLE:

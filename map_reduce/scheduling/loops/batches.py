@@ -57,26 +57,32 @@ PART_S = 0.05
 """The target duration of each part of a split batch, not counting the round trip."""
 
 PART_BYTES = 4 << 20
-"""The approximate maximum size of the results of such a part."""
+"""Approximate maximum size of the results of each part of a split batch."""
 
 BACKUP_AFTER_S = 1.0
 """Minimum time that a task runs before it gets a backup."""
 
 BACKUP_AFTER_TIMES = 3
-"""The same minimum, as a multiple of the latest task's time. A task must exceed both."""
+"""Minimum time before a backup, as a multiple of the latest task's time. Both limits apply."""
 
 
 class BatchScheduler(LoopScheduler):
-    """Gives batches of items to any free slots."""
+    """Assigns batches of items to any free slot."""
 
     def __init__(self, settings: LoopSettings, now_s: Callable[[], float]) -> None:
         super().__init__(settings, now_s)
-        self._withdrawing: set[AttemptId] = set()  # a node does not answer if it is too late
-        self._rest_item_s: dict[int, float] = {}  # of batches that were slower than expected
-        self._result_bytes: dict[int, float] = {}  # for an item of these, by their latest output
+        # Attempts whose withdrawal was requested. A node does not reply if the attempt has already
+        # started.
+        self._withdrawing: set[AttemptId] = set()
+        # Measured time per item for each batch that was slower than expected.
+        self._rest_item_s: dict[int, float] = {}
+        # Result size per item for each divided batch, based on its latest output.
+        self._result_bytes: dict[int, float] = {}
         self._task_s = 0.0
-        self._urgent: Attempt | None = None  # is being withdrawn, to see whether it waits
-        self._workers: Counter[Member] = Counter()  # the most that each node has had at a time
+        # The urgent attempt that is being withdrawn to find out whether it is still queued.
+        self._urgent: Attempt | None = None
+        # The peak number of this loop's concurrently running attempts on each node.
+        self._workers: Counter[Member] = Counter()
 
     @property
     def batches_wanted(self) -> int:
@@ -84,9 +90,10 @@ class BatchScheduler(LoopScheduler):
 
     @property
     def _attempts_max(self) -> float:
-        """The limit on attempts that follows from ``workers_max``; infinite if none is needed.
+        """The maximum number of attempts in flight, or infinity if ``workers_max`` does not limit
+        them.
 
-        A single worker is always a limit, since it has to keep the order of the items.
+        A limit of one worker always applies, since the items must then run in order.
         """
         most = self._settings.workers_max
         return most if most is not None and most < max(2, self.slots) else math.inf
@@ -94,7 +101,8 @@ class BatchScheduler(LoopScheduler):
     def note_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, BatchEvent)
         self._stop_unwanted()
-        if (attempt := self.attempts.get(event.attempt)) is None:  # it was stopped
+        # Ignore events from attempts that have been stopped.
+        if (attempt := self.attempts.get(event.attempt)) is None:
             return
         task = attempt.task
         assert isinstance(task, MapTask)
@@ -125,14 +133,15 @@ class BatchScheduler(LoopScheduler):
             self._start_backups()
 
     def _find_blocker(self, urgent: Attempt) -> Attempt | None:
-        """If only later items are ahead of an attempt on its node, return the youngest attempt."""
+        """Return the newest attempt ahead of an urgent one on its node, unless any is urgent
+        too."""
         ahead = [*takewhile(lambda other: other is not urgent, urgent.node.attempts.values())]
         if any(self._errors.is_urgent(cast(MapTask, other.task)) for other in ahead):
             return None
         return next(reversed(ahead), None)
 
     def _on_withdrawal(self, attempt: Attempt, task: MapTask) -> None:
-        """Queue a withdrawn task again. An urgent one takes the slot of a later task (rule 7)."""
+        """Requeue a withdrawn task. An urgent task instead preempts a later one (rule 7)."""
         is_urgent = attempt is self._urgent and self._errors.is_urgent(task)
         blocker = self._find_blocker(attempt) if is_urgent else None
         node = attempt.node
@@ -141,7 +150,9 @@ class BatchScheduler(LoopScheduler):
             self._requeue(task)
             return
         self._withdraw([other for other in node.attempts.values() if other.task.place > task.place])
-        self._start(task, node)  # it is the first in the queue when the slot comes free
+        # Start the task before stopping the blocker, so that it is first in the queue when the slot
+        # becomes free.
+        self._start(task, node)
         self._stop(blocker)
         self._abandon(blocker)
 
@@ -158,7 +169,7 @@ class BatchScheduler(LoopScheduler):
                     self._start(task, free)
 
     def _assign(self) -> None:
-        """Give waiting tasks to nodes, in the order of their items (rules 1, 2 and 6)."""
+        """Assign waiting tasks to nodes in item order (rules 1, 2 and 6)."""
         self._stop_unwanted()
         attempts_max = self._attempts_max
         rank = attrgetter("load") if attempts_max == math.inf else self._rank_by_idle_workers
@@ -189,7 +200,7 @@ class BatchScheduler(LoopScheduler):
         free_slots = -sum(node.queued for node in free if node.rest_until_s <= self._now_s())
         if not free_slots:
             return
-        # A task that avoids some nodes stays, because the free slot could be on one of these.
+        # Do not move a task that avoids some nodes, because the free slot could be on one of them.
         waiting = [a for a in self.attempts.values() if a.waits and not a.task.avoid]
         members = {node.member for node in free}
         movable = [a for a in waiting if members - self.ledger.batches[a.task.index].avoided]
@@ -205,8 +216,8 @@ class BatchScheduler(LoopScheduler):
         batch = self.ledger.batches[task.index]
         item_s = self._rest_item_s.get(task.index, batch.item_s)
         if task.index in self._rest_item_s and not task.attempts_begun:
-            # These items were given back (rule 3). Cut off a part that fits the measured time and
-            # size. The others wait as a new task, which is cut in the same way.
+            # These items were returned unprocessed (rule 3). Split off a part that fits the
+            # measured time and size. The rest waits as a new task, which is split in the same way.
             in_time = (PART_S + self.round_trip_s) / item_s
             fitting = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
             self.ledger.divide(task, task.first + math.ceil(min(in_time, fitting)))
@@ -223,7 +234,7 @@ class BatchScheduler(LoopScheduler):
             sends_early_results=self._settings.sends_early_results,
             has_fallback_node=bool(self.nodes.keys() - {node.member, *task.unfit, *batch.avoided}),
         )
-        # After a failure, the worker notes what it is mapping, so that a crash can name the item.
+        # After a failure, the worker traces each item, so that a crash can be attributed to one.
         is_isolated = bool(task.endings or task.known_bad or task.unfit)
         task.attempts_begun += 1
         task.attempts += (self._begin(id_, task, node, work, is_isolated=is_isolated),)
@@ -254,14 +265,14 @@ class BatchScheduler(LoopScheduler):
             self._end(attempt, "" if attempt.waits else "stopped")
 
     def _shorten(self, attempt: Attempt, task: MapTask, rest: Rest) -> None:
-        """Make a new task of the items that an attempt has given back."""
+        """Create a new task for the items that an attempt has returned unprocessed."""
         if self.ledger.divide(task, rest.first) is not None:
             self._rest_item_s[task.index] = max(rest.record_s, 1e-9)
             # A backup still has the old range, so its outcome would overlap the new task.
             self._stop_all([other for other in task.attempts if other is not attempt])
 
     def _on_progress(self, attempt: Attempt, task: MapTask, event: BatchProgressed) -> None:
-        """Complete the items before a slow one (rule 8)."""
+        """Complete the items that precede a slow item in a running batch (rule 8)."""
         end = event.first + event.part.records
         # After a gap, or if no item would remain, the attempt's outcome delivers the results.
         if event.first == task.first and end < (task.end or 0):
@@ -283,10 +294,10 @@ class BatchScheduler(LoopScheduler):
             self._result_bytes[task.index] = len(latest.results) / (latest.end - latest.first)
 
     def _on_failure(self, attempt: Attempt, task: MapTask, failed: Failed) -> None:
-        """Retry a task, or else fail the loop at the bad item, after those before it (rule 4)."""
+        """Retry a failed task, or fail the loop once all earlier items are done (rule 4)."""
         self._end(attempt, "failed")
         self._errors.add(task, None if failed.suspect is None else failed.record)
-        # The retry policy must not wait for the task to fail on nodes that never get it.
+        # Keep the retry policy from waiting for failures on nodes that will never get the task.
         task.unfit |= self.ledger.batches[task.index].avoided
         if (failure := self._judge(attempt, failed)) is None:
             if self._settings.sends_early_results:
@@ -295,11 +306,14 @@ class BatchScheduler(LoopScheduler):
             return
         self._stop_all([*task.attempts])
         task.endings = ()
-        if failed.suspect is not None:  # the bad item is known
+        if failed.suspect is not None:
+            # The bad item is known, so rerun only the items before it.
             rest = self.ledger.divide(task, failed.record)
-        elif failed.retry:  # no item is to blame, so the task fails as a whole
+        elif failed.retry:
+            # No single item is to blame, so the task fails as a whole.
             rest = None
-        else:  # a result cannot be pickled: both halves run again, and one of them fails again
+        else:
+            # A result cannot be pickled. Bisect: both halves rerun, and one of them fails again.
             end = min(failed.record + 1, task.end or 0)
             self.ledger.divide(task, end)
             middle = (task.first + end) // 2
@@ -312,15 +326,18 @@ class BatchScheduler(LoopScheduler):
         self.ledger.fail(failure, (rest or task).place)
 
     def _split_after_skipped(self, task: MapTask) -> None:
-        """Make each skipped item the last one of its task. Workers number early results by
-        counting them, so a gap would assign results to the wrong items."""
+        """Divide a task after each skipped item.
+
+        Workers number early results by counting them, so a gap would assign results to the wrong
+        items.
+        """
         offset = self.ledger.batches[task.index].split.first_index
         for position in sorted((bad.position for bad in task.known_bad), reverse=True):
             if self.ledger.divide(task, position - offset + 1) is not None:
                 self._stop_all([*task.attempts])
 
     def _stop_unwanted(self) -> None:
-        """Stop the attempts at the tasks that a failure has cancelled."""
+        """Stop the attempts whose tasks were cancelled by an earlier item's failure."""
         for attempt in [*self.attempts.values()] if self.ledger.is_failing else ():
             assert isinstance(attempt.task, MapTask)
             if not self.ledger.is_open(attempt.task):

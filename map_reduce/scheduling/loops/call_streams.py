@@ -1,25 +1,27 @@
 """Schedules the items of a loop that has ``concurrency``, ``rate``, ``retry`` or ``calls_max``.
 
-Each batch holds one item. Items go to *lanes* (``execution/loops/call_stream.py``), which share the
-limits in the same way as the attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
+Each batch holds one item. Items are sent to *call streams* (``execution/loops/call_stream.py``),
+which stored and wire names call *lanes*. The streams share the limits in the same way as the
+attempts of a job's stage (``scheduling/jobs/call_quotas.py``).
 
-1. While items are waiting, lanes are opened: one per slot, and at most one per concurrent call.
-   Each costs the script time, so a long loop *holds back* all but two, and opens them as its calls
-   take time. Their shares stay free meanwhile, so no more calls meet in one process for that.
-2. Once a lane has started, it gets the items that it can call immediately, plus enough to never
-   wait for the script. The extra items are recalled if another lane is idle. Without a concurrency
-   limit, each slot runs one call, so lanes are opened for the extra items too.
-3. When a lane ends, its unanswered items return to the queue.
+1. While items are waiting, streams are opened: one per slot, and at most one per concurrent call.
+   Opening a stream costs the script time, so a long loop *defers* all but two, and opens them as
+   its calls accumulate running time. Their quotas stay unallocated meanwhile, so that deferring
+   them does not increase the concurrency within any process.
+2. Once a stream has started, it gets the items that it can call immediately, plus enough to never
+   wait for the script. The extra items are recalled if another stream is idle. Without a
+   concurrency limit, each slot runs one call, so streams are opened for the extra items too.
+3. When a stream ends, its unfinished items return to the queue.
 4. A crash cannot be traced to one item while calls run concurrently. An item that was involved in
-   two crashes therefore goes to an *isolated* lane, which runs one item at a time.
-5. If no lane is suitable for the first waiting item, the lanes run out of items and end, which
+   two crashes therefore goes to an *isolated* stream, which runs one item at a time.
+5. If no stream is suitable for the first waiting item, the streams run out of items and end, which
    frees their slots.
-6. With the cache, a result that a dead worker left in its journal is sent to the next lane along
+6. With the cache, a result that a dead worker left in its journal is sent to the next stream along
    with its item, and the call is not repeated.
 7. An urgent item (``pending_errors.py``) is never queued behind later ones. If later items fill all
-   lanes, one lane is stopped, unless the loop uses the cache or ``calls_max``, because such calls
-   can cost money.
-8. A lane is notified when the loop has no item for it. Its node then ends it if another job is
+   streams, one stream is stopped, unless the loop uses the cache or ``calls_max``, because such
+   calls can cost money.
+8. A stream is notified when the loop has no item for it. Its node then ends it if another job is
    waiting.
 9. Too many consecutive failures stop the loop (``outages.py``).
 """
@@ -57,31 +59,34 @@ CRASHES_UNTRACED = 2
 FIRST_LANES = 2
 
 FEW_ITEMS = 256
-"""A loop with no more items holds back no lane. With slow calls, it would notice the delay."""
+"""Maximum length of a loop that opens all of its call streams immediately.
+
+If its calls are slow, deferring streams would cause a noticeable delay in such a short loop.
+"""
 
 LANE_COST_S = 0.05
-"""About the time to open a lane. Whenever the calls have taken this long, another one is due."""
+"""Approximate cost of opening a call stream. One more is allowed per this much call time."""
 
 SLOW_ANSWER_S = 0.5
-"""If lanes have work, and none begins or answers for this long, all lanes are due."""
+"""All deferred call streams are opened if the busy ones report nothing for this long."""
 
 AHEAD_S, AHEAD_ROUND_TRIPS = 0.1, 3
-"""A lane gets enough items to stay busy for this time plus this number of round trips."""
+"""A call stream gets enough items to stay busy for this time plus this many round trips."""
 
 AHEAD_BYTES_MAX = 4 << 20
-"""But these items and their results take no more than about this."""
+"""Approximate maximum size of a call stream's prefetched items and their results."""
 
 RECALL_BYTES = 4 * AHEAD_BYTES_MAX
-"""They are recalled if results have grown so much that theirs would take this."""
+"""Excess prefetched items are recalled if their results are expected to exceed this size."""
 
 SIZE_MEMORY = 0.99
-"""The size of a large item or result decays by this factor with each later one."""
+"""Factor by which the estimated maximum item or result size decays with each new sample."""
 
 FEED_ITEMS_MAX = 256
-"""The maximum number of items in one order."""
+"""Maximum number of items per message to a call stream."""
 
 PACE_S = 0.5
-"""About the time over which the pace of answers and calls is measured."""
+"""Approximate window over which the rates of calls and results are averaged."""
 
 _UNTRACED = (WorkerDiedError.__name__, TaskTimeoutError.__name__)
 
@@ -91,20 +96,20 @@ def _follow_size(known_bytes: float, size_bytes: int) -> float:
 
 
 class _OpenLane(msgspec.Struct, eq=False):
-    """A lane, as its script knows it.
+    """The script's view of an open call stream.
 
     Attributes:
-        items: those without an answer, by their numbers.
-        answered: how many answers have come since the last tick.
-        is_withdrawn: whether its node was asked to stop it if it still waits for a slot.
-        is_idle: whether its latest feed has said that the loop has no item for it.
-        started, retried: its calls so far, by its statuses and its answers.
+        items: the stream's unfinished items, by their index in the loop.
+        answered: the number of results received since the last tick.
+        is_withdrawn: whether its node was asked to stop it if it is still waiting for a slot.
+        is_idle: whether the stream was last told that the loop has no items for it.
+        started, retried: its call counts so far, according to its status reports and results.
     """
 
     attempt: Attempt
     is_isolated: bool
     status: CallStatus
-    calls: int  # of its latest allowance
+    calls: int  # concurrency limit in the latest quota
     items: dict[int, MapTask] = msgspec.field(default_factory=dict)
     has_begun: bool = False
     is_withdrawn: bool = False
@@ -123,7 +128,7 @@ class _OpenLane(msgspec.Struct, eq=False):
 
 
 class LaneScheduler(LoopScheduler):
-    """Gives single items to lanes, and divides the limits among these."""
+    """Assigns single items to call streams, and divides the call limits among the streams."""
 
     def __init__(
         self,
@@ -140,17 +145,20 @@ class LaneScheduler(LoopScheduler):
         self._budget = None if limits.calls_max is None else CallBudget(limits)
         self._lanes: dict[AttemptId, _OpenLane] = {}
         self._lanes_opened = 0
-        # Calls would wait for the part of a rate or a budget that no lane has.
+        # Defer no streams if there is a rate limit or budget, since calls would then wait for the
+        # unallocated part.
         needs_all = limits.rate_per_s or self._budget or (settings.length or math.inf) <= FEW_ITEMS
         self._lanes_due: float = math.inf if needs_all else FIRST_LANES
         self._held_back = 0
-        self._heard_s = now_s()  # when a lane last answered, or none had work
+        # When a call stream last sent results, or all streams were last idle.
+        self._heard_s = now_s()
         self._tokens: ObjectTokens = ()
-        self._crashes: Counter[int] = Counter()  # that the items of these batches have met
-        self._rescued: dict[int, bytes] = {}  # for the items of these batches
+        self._crashes: Counter[int] = Counter()  # batch index -> crashes involving its item
+        self._rescued: dict[int, bytes] = {}  # batch index -> result recovered from a journal
         self._item_bytes = self._result_bytes = 0.0
         self._is_ending = False
-        self._stop_at_s = math.inf  # when a lane is preempted for an urgent item
+        # When to preempt a call stream for an urgent item.
+        self._stop_at_s = math.inf
         self._outages = OutageDetector(limits.concurrency)
         self._ticked_s = now_s()
         self._ticked_calls = 0
@@ -197,7 +205,8 @@ class LaneScheduler(LoopScheduler):
     def note_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, LaneAnswers | LaneStatus | BatchEnded | BatchWithdrawn)
         id_ = event.lane if isinstance(event, LaneAnswers | LaneStatus) else event.attempt
-        if (lane := self._lanes.get(id_)) is None:  # it was stopped, or has ended
+        # Ignore events from call streams that were stopped or have finished.
+        if (lane := self._lanes.get(id_)) is None:
             return
         if isinstance(event, LaneAnswers):
             self._on_answers(lane, event)
@@ -224,7 +233,8 @@ class LaneScheduler(LoopScheduler):
                 lately_per_s = lane.answers_per_s * (1 - weight)
                 lane.answers_per_s = max(lately_per_s, lane.answered / passed_s)
                 lane.answered = 0
-        for lane in lanes:  # one that waits for a slot reports nothing, and needs its lease too
+        # A stream that is waiting for a slot sends no status, but its lease must be renewed too.
+        for lane in lanes:
             self._on_status(lane, lane.status)
         if all(lane.is_idle for lane in lanes):
             self._heard_s = now_s
@@ -239,8 +249,11 @@ class LaneScheduler(LoopScheduler):
                 self._open_lanes(task)
 
     def _preempt_if_urgent(self) -> None:
-        """A lane that has not begun can be loading a model, or waiting behind the other lanes. It
-        is withdrawn to find that out."""
+        """Stop a call stream if an urgent item has waited too long (rule 7).
+
+        A stream that has not started may be loading a model, or queued behind the other streams. It
+        is withdrawn to find out which.
+        """
         self._errors.forget_settled()
         if (task := self._find_urgent()) is None:
             self._stop_at_s = math.inf
@@ -256,7 +269,7 @@ class LaneScheduler(LoopScheduler):
                 self._withdraw_behind_others(lanes)
 
     def _find_urgent(self) -> MapTask | None:
-        """Return the first urgent item, if it waits for a lane and calls can be stopped for it."""
+        """Return the first urgent item, if it is waiting and the loop allows preempting calls."""
         if self.has_cache or self._budget is not None:
             return None
         task = self._errors.find_first()
@@ -276,7 +289,7 @@ class LaneScheduler(LoopScheduler):
             self._stop_one_of([other for other in lanes if other.has_begun])
 
     def _stop_one_of(self, lanes: list[_OpenLane]) -> None:
-        """Stop the lane with the fewest items, if all of them have only later ones."""
+        """Stop the call stream with the fewest items, if all are busy with non-urgent items."""
         if lanes and all(map(self._has_only_later_items, lanes)):
             lane = min(reversed(lanes), key=lambda lane: len(lane.items))
             self._stop(lane.attempt)
@@ -358,7 +371,7 @@ class LaneScheduler(LoopScheduler):
         return int(min(in_time, AHEAD_BYTES_MAX / (1 + self._item_bytes + self._result_bytes)))
 
     def _find_waiting(self) -> MapTask | None:
-        """Return an item that would begin sooner if there was a further lane."""
+        """Return an item that would start sooner with an additional call stream, or None."""
         if (task := self.ledger.peek()) is not None:
             return task
         if self._limits.concurrency and not self._held_back:
@@ -369,7 +382,8 @@ class LaneScheduler(LoopScheduler):
     def _count_missing_lanes(self, task: MapTask) -> int:
         free = sum(max(0, -node.queued) for node in self._choose_nodes(task))
         items: float = max(len(self.ledger), len(self._lanes) + self._held_back)
-        if not self._lanes_opened:  # the first lane must not get the shares of all
+        # Plan for the loop's full length, so that the first stream does not get the entire quota.
+        if not self._lanes_opened:
             items = self._settings.length or math.inf
         wanted = min(items, self._limits.concurrency or math.inf)
         return int(max(0, min(free, wanted - len(self._lanes))))
@@ -378,7 +392,9 @@ class LaneScheduler(LoopScheduler):
         now_s = self._now_s()
         budget = self._budget
         is_isolated = self._is_suspect(task)
-        if task.endings or self._crashes:  # it can need an isolated lane, or one on another node
+        # After a failure, an item may need an isolated stream or another node, so stop deferring
+        # streams.
+        if task.endings or self._crashes:
             self._lanes_due = math.inf
         for openings in range(self._shares.openings(self._count_missing_lanes(task), now_s), 0, -1):
             if len(self._lanes) + 1 > self._lanes_due:
@@ -400,7 +416,7 @@ class LaneScheduler(LoopScheduler):
             )
 
     def _reserve(self) -> None:
-        """Nobody takes a loop over, so a reservation needs no record."""
+        """Raise the call reservation if needed. It is not stored, as loops are never taken over."""
         lanes = max(1, min(self.slots, self._limits.concurrency or self.slots))
         if self._budget is not None and (calls := self._budget.plan_reservation(lanes)):
             self._budget.reserved = calls
@@ -423,7 +439,8 @@ class LaneScheduler(LoopScheduler):
         self.metrics.calls_retried += retried - lane.retried
         lane.started = started
         lane.retried = retried
-        if retried:  # the pauses between tries occupy a lane, too
+        # Backoff delays between retries also occupy a stream, so stop deferring streams.
+        if retried:
             self._lanes_due = math.inf
 
     def _rebalance(self) -> None:
@@ -433,7 +450,9 @@ class LaneScheduler(LoopScheduler):
             self._allow(self._lanes[id_], allowance)
         if self._budget is not None and (failure := self._budget.verdict()) is not None:
             self.ledger.fail(failure)
-            if self._settings.is_inline:  # the reader, who would end the lane, is inside it
+            # In inline mode, the reader cannot end the stream, because the stream runs in its
+            # thread.
+            if self._settings.is_inline:
                 self.end_calls()
 
     def _allow(self, lane: _OpenLane, allowance: Allowance) -> None:
@@ -522,7 +541,8 @@ class LaneScheduler(LoopScheduler):
             self.ledger.put_back(task)
 
     def _blame(self, lane: _OpenLane, tasks: list[MapTask], outcome: Failed) -> None:
-        """Count the failure of a lane against items. One that is judged is taken from ``tasks``."""
+        """Attribute a call stream's failure to its items. A blamed item is removed from
+        ``tasks``."""
         if tasks and not lane.is_isolated and outcome.failure.kind in _UNTRACED:
             self._crashes.update(task.index for task in tasks)
             self.metrics.count_attempt(has_failed=True)
@@ -532,7 +552,8 @@ class LaneScheduler(LoopScheduler):
                 self._recall()
         elif tasks:
             self._on_failure(lane.attempt.node, tasks.pop(0), outcome)
-        elif (first := self.ledger.peek()) is not None:  # such as if the functions do not load
+        elif (first := self.ledger.peek()) is not None:
+            # The stream failed without any items, for example while loading the functions.
             self.ledger.pop()
             self._on_failure(lane.attempt.node, first, replace(outcome, suspect=None))
 
@@ -543,7 +564,7 @@ class LaneScheduler(LoopScheduler):
         return tasks
 
     def _close(self, lane: _OpenLane, kind: str, *, may_run: bool) -> list[MapTask]:
-        """Forget a lane. Returns its open tasks, in order."""
+        """Remove a call stream, and return its unfinished tasks in item order."""
         id_ = lane.attempt.id
         del self._lanes[id_]
         self._end(lane.attempt, kind)

@@ -1,7 +1,7 @@
 """Makes loops visible to users as jobs.
 
-A loop's script reports its state to one node: the first one at the ring position of the loop's id.
-Clients that look for a job ask that node first, and it answers in place of a master.
+A loop's script reports its state to one node: the successor of the loop's id on the ring. Clients
+that look for a job query that node first, and it responds as if it were the job's master.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from map_reduce.messages.work import Failure
 from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT, cancelled
 
 CANCELLED_S_MAX = 10.0
-"""How long somebody who has cancelled a loop can still ask for its state."""
+"""How long a cancelled loop's status remains available to clients."""
 
 COUNTERS_LISTED = 5
 
 
 class LoopBoard:
-    """The loops that one node shows. Safe to use from many threads."""
+    """The loops that one node lists as jobs. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._shown: dict[str, ShowLoop] = {}
-        self._hidden: dict[str, ShowLoop] = {}  # their scripts are absent
-        self._cancelled: dict[str, tuple[ShowLoop, float]] = {}  # with the time of their end
+        # Loops whose scripts have disconnected.
+        self._hidden: dict[str, ShowLoop] = {}
+        self._cancelled: dict[str, tuple[ShowLoop, float]] = {}  # job id -> (state, end time)
 
     def show(self, job_id: str, state: ShowLoop) -> None:
         with self._lock:
@@ -41,8 +42,10 @@ class LoopBoard:
             self._shown[job_id] = replace(state, job=replace(state.job, job_id=job_id))
 
     def hide(self, job_id: str) -> PastJob | None:
-        """Stop listing a loop whose script is absent; it can still be cancelled. Returns its entry
-        for the history, which a later one replaces; None if it is not listed here."""
+        """Stop listing a loop whose script has disconnected. The loop can still be cancelled.
+
+        Return a provisional history entry for it, or None if this node does not list it.
+        """
         with self._lock:
             if (state := self._shown.pop(job_id, None)) is None:
                 return None
@@ -55,8 +58,10 @@ class LoopBoard:
             self._hidden.pop(job_id, None)
 
     def end(self, job_id: str, reason: str) -> PastJob | None:
-        """Stop showing a loop, and return its entry for the history; None if it is not shown here.
-        Unless its script has said that it has ended, it counts as cancelled."""
+        """Remove a loop, and return its history entry, or None if this node does not know the loop.
+
+        The loop counts as cancelled unless its script has reported that it finished.
+        """
         with self._lock:
             state = self._shown.pop(job_id, None) or self._hidden.pop(job_id, None)
             if state is None:
@@ -84,7 +89,7 @@ class LoopBoard:
         )
 
     def status(self, job_id: str, me: Member) -> JobStatus | None:
-        """Return the status of a loop that is shown here. Only its script gets its results."""
+        """Return a loop's status, or None if unknown. It has no results, which go to the script."""
         if (state := self._find(job_id)) is None:
             return None
         job = state.job
@@ -125,8 +130,7 @@ def _is_open(job: PastJob) -> bool:
 
 
 def _conclude(state: ShowLoop, failure: Failure) -> ShowLoop:
-    """Return the state of a loop that ends now: with this failure, unless its script has said how
-    it has ended."""
+    """Return a loop's final state, using ``failure`` unless its script reported an outcome."""
     job = replace(state.job, ended_at_s=time.time())
     if _is_open(job):
         progress = replace(job.progress, phase="cancelled", calls=None)

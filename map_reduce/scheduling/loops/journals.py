@@ -1,7 +1,8 @@
-"""Stores the journals of a loop's lanes in the cache of their node.
+"""Stores the journals of a loop's call streams in the node's cache.
 
-The script gets an answer only when it is stored, so no kill loses a result that a loop has handed
-out. All answers that arrive during one write share the next one.
+The script receives a call result only after it has been stored, so killing a process never loses a
+result that the loop has yielded. All results that are received during one write are batched into
+the next.
 """
 
 from __future__ import annotations
@@ -28,22 +29,25 @@ from map_reduce.system.files import discard_file
 log = logging.getLogger("map_reduce.loops.journals")
 
 RESCUED_BYTES_MAX = 1 << 20
-"""This is more than the small answers that can wait in a lane."""
+"""Maximum total size of the results to recover from a dead worker's journal.
+
+This exceeds the total size of the small results that a call stream can buffer.
+"""
 
 STORE_MEMORY = 0.9
-"""The time of a slow write decays by this factor with each later one."""
+"""Factor by which the estimated maximum write time decays with each new write."""
 
 _Rows = list[tuple[ObjectTokens, JournalRow]]
 
 
 class LoopJournals:
-    """Stores the answers of one loop in a thread of its own. Safe to use from many threads.
+    """Stores one loop's call results in a background thread. Thread-safe.
 
-    The thread starts at once, since none can start while a script exits.
+    The thread starts eagerly, since threads cannot be started while a script is exiting.
 
     Attributes:
-        stored: is set after :meth:`close`, when all answers are stored.
-        store_s: the longest of the recent writes, some of which merge files.
+        stored: set after :meth:`close`, once all results have been stored.
+        store_s: the duration of the slowest recent write. Some writes also merge files.
     """
 
     def __init__(self, job_id: str, open_writer: Callable[[], AnswerWriter]) -> None:
@@ -61,14 +65,14 @@ class LoopJournals:
         return LaneJournal(lane, self)
 
     def add(self, rows: _Rows, then: Callable[[], None]) -> None:
-        """Store rows soon. ``then`` is called afterwards, even if they could not be stored."""
+        """Queue rows for storage. ``then`` is called afterwards, even if storing them failed."""
         with self._changed:
             self._writes.append((rows, then))
             self._changed.notify()
 
     @contextmanager
     def expecting(self) -> Iterator[None]:
-        """Wait for further journals while the block runs, even after :meth:`close`."""
+        """Keep the writer thread alive during a ``with`` block, even after :meth:`close`."""
         with self._changed:
             self._lanes += 1
         try:
@@ -79,7 +83,7 @@ class LoopJournals:
                 self._changed.notify()
 
     def close(self) -> None:
-        """Note that all lanes were asked to stop. This does not wait."""
+        """Signal that all call streams were asked to stop. This does not block."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()
@@ -94,13 +98,14 @@ class LoopJournals:
             log.exception(
                 "the answers of loop %s were not stored, so its calls may be repeated", self.job_id
             )
-            for _, rows in groups:  # the script still needs its results
+            # Keep draining the queue, since the script still needs its results.
+            for _, rows in groups:
                 log.debug("%d further answers were not stored", len(rows))
         finally:
             self.stored.set()
 
     def _await_groups(self) -> Iterator[tuple[ObjectTokens, list[JournalRow]]]:
-        """Yield the rows for each write. They count as stored when the next ones are asked for."""
+        """Yield the rows for each write. They count as stored once the generator is resumed."""
         while writes := self._take_waiting():
             groups: defaultdict[ObjectTokens, list[JournalRow]] = defaultdict(list)
             for rows, _ in writes:
@@ -121,11 +126,12 @@ class LoopJournals:
 
 
 class LaneJournal:
-    """Takes the journals of one lane, in the thread of its slot.
+    """Collects the journals of one call stream, in its slot's thread.
 
-    A worker that dies can leave answers that it has not sent. The script gets these rows, and
-    gives them to the next lane in place of a call. One that is too large for that counts as in
-    flight, and is not stored: the cache must have the result that the loop hands out.
+    A worker that dies can leave results that it has not sent. The script receives these rows, and
+    passes them to the next stream instead of repeating the calls. A result that is too large for
+    that is treated as still in flight, and is not stored, because the cached result must match the
+    one that the loop yields.
     """
 
     def __init__(self, lane: AttemptId, journals: LoopJournals) -> None:
@@ -134,7 +140,7 @@ class LaneJournal:
         self._unsent: _Rows = []
 
     def take(self, name: str, path: Path) -> None:
-        """Keep the rows of a journal until their answers arrive, and delete its file."""
+        """Read and delete a journal file, and buffer its rows until their results are sent."""
         read = read_open_journal if name == OPEN_JOURNAL_FILE else read_journal
         try:
             tokens, rows = read(path)
@@ -145,7 +151,7 @@ class LaneJournal:
             discard_file(path)
 
     def store(self, then: Callable[[], None]) -> None:
-        """Store the rows so far, as :meth:`LoopJournals.add` does."""
+        """Queue the buffered rows for storage. See :meth:`LoopJournals.add`."""
         self._journals.add(self._unsent, then)
         self._unsent = []
 
@@ -153,7 +159,7 @@ class LaneJournal:
     def supervising(
         self, is_stopped: Callable[[], bool], answer: Callable[[LaneAnswers], None]
     ) -> Iterator[None]:
-        """Run the lane in this block. Afterwards, ``answer`` gets what its worker has not sent."""
+        """Wrap a call stream's execution. On exit, pass any unsent results to ``answer``."""
         with self._journals.expecting():
             try:
                 yield

@@ -1,8 +1,8 @@
-"""Keeps the items of a loop until each has exactly one outcome.
+"""Tracks the items of a loop until each has exactly one outcome.
 
-Items arrive in batches. Each batch starts as one task, and can be divided like a split of a job.
-Only the first outcome of a task counts. A task that fails permanently fails the loop, but only
-after all earlier items have their results.
+Items are added in batches. Each batch starts as one task, and can be divided like a split of a job.
+Only a task's first outcome counts. A task that fails permanently fails the loop, but only after all
+earlier items have their results.
 
 The ledger also counts the results that the reader has not taken yet. While these exceed a limit, a
 task is held back if any untaken result precedes it. A reader that needs the results in order can
@@ -26,23 +26,23 @@ from map_reduce.scheduling.jobs.tally import NO_TALLY, JobTally
 from map_reduce.scheduling.jobs.tasks import MapTask
 
 TaskPlace = tuple[int, int]
-"""The number of a task's batch, and that of its first item there."""
+"""A task's position: its batch index, and the index of its first item within that batch."""
 
 RESULT_BYTES = 64
-"""Approximate memory of a result, besides its data."""
+"""Approximate memory overhead of one result, excluding its data."""
 
 OUTCOMES_BYTES = 256
-"""Approximate memory of an :class:`ItemOutcomes`, besides its results."""
+"""Approximate memory overhead of an :class:`ItemOutcomes`, excluding its results."""
 
 
 class LoopBatch(NamedTuple):
-    """Neighbouring items, and what a worker needs to map them.
+    """A batch of consecutive items, with everything that a worker needs to map them.
 
     Attributes:
-        item_s: the expected time of an item; 0 if it is unknown.
-        data: is kept alive until all items have their outcomes.
-        digest, tokens: are stored with the answer of its only item, if the loop has a cache.
-        avoided: nodes that lack one of its packages. They get it only if there is no other node.
+        item_s: the expected time per item, or 0 if unknown.
+        data: an object to keep alive until all items have their outcomes.
+        digest, tokens: stored with the call result of the batch's only item, if the loop is cached.
+        avoided: nodes that are missing a required package. They are used only as a last resort.
     """
 
     split: InlineItems | BlockItems
@@ -62,12 +62,12 @@ class LoopBatch(NamedTuple):
 
 
 class ItemOutcomes(NamedTuple):
-    """The outcomes of the items ``first`` to ``end - 1``, and the time that they took.
+    """The outcomes and duration of the items in ``range(first, end)``.
 
     Attributes:
-        results: pickled, of all but those that are ``left_out``.
-        bad: the errors of the first ones that are skipped.
-        stored_id: the id of the answer that a lane has found in the cache for the only item.
+        results: the pickled results of all items that are not in ``left_out``.
+        bad: the errors of the first few skipped items.
+        stored_id: the id of the cached result that a call stream found for the only item.
         repeated: the number of extra results at the start, whose items were completed earlier.
     """
 
@@ -82,25 +82,25 @@ class ItemOutcomes(NamedTuple):
 
     @property
     def memory_bytes(self) -> int:
-        """About how much memory they take while they wait."""
+        """Approximate memory that these outcomes use until the reader consumes them."""
         return len(self.results) + OUTCOMES_BYTES + RESULT_BYTES * (self.end - self.first)
 
 
 class LoopLedger:
-    """The tasks of one loop.
+    """Tracks the tasks and outcomes of one loop.
 
     Args:
-        untaken_bytes_max: the bound for outcomes that wait for the reader. If it is finite, the
-            reader has to call :meth:`note_taken`.
+        untaken_bytes_max: the memory limit for outcomes that the reader has not consumed. If it is
+            finite, the reader must call :meth:`note_taken`.
 
     Attributes:
-        untaken_bytes: the memory of these outcomes.
-        bytes_done: the size of the items of all batches that are done.
-        batches: those that have items without an outcome, by their numbers.
-        outcomes: new ones, which the reader takes away.
-        tally: the sum of all that count.
-        items_reused: those of ``items_done`` whose results were in the cache.
-        items_copied: those that received the outcome of an equal item.
+        untaken_bytes: the memory used by unconsumed outcomes.
+        bytes_done: the total input size of the finished batches.
+        batches: the unfinished batches, by index.
+        outcomes: new outcomes, which the reader removes.
+        tally: the sum of the tallies of all completed tasks.
+        items_reused: how many of ``items_done`` had a cached result.
+        items_copied: how many of ``items_done`` received the outcome of an equal item.
     """
 
     def __init__(self, untaken_bytes_max: float = math.inf) -> None:
@@ -116,20 +116,22 @@ class LoopLedger:
         self.untaken_bytes = 0
         self.bytes_done = 0
         self._untaken_bytes_max = untaken_bytes_max
-        self._untaken: dict[int, int] = {}  # the memory of outcomes, by their first items
-        self._untaken_firsts: list[int] = []  # a heap of these items; the least one is untaken
+        self._untaken: dict[int, int] = {}  # first item -> memory usage of its outcomes
+        # A min-heap of the keys of _untaken. It can contain stale entries, but never at the top.
+        self._untaken_firsts: list[int] = []
         self._open: dict[TaskPlace, MapTask] = {}
-        self._missing: dict[int, int] = {}  # how many items of each batch lack an outcome
-        self._waiting: list[TaskPlace] = []  # a heap, which can have places that are done
+        self._missing: dict[int, int] = {}  # batch index -> number of unfinished items
+        # A min-heap of the waiting tasks' positions. It can contain tasks that have finished.
+        self._waiting: list[TaskPlace] = []
         self._failure: tuple[TaskPlace, Failure] | None = None
 
     def __len__(self) -> int:
-        """How many tasks lack an outcome."""
+        """Return the number of unfinished tasks."""
         return len(self._open)
 
     @property
     def open_tasks(self) -> Iterable[MapTask]:
-        """The tasks that lack an outcome, in any order."""
+        """The unfinished tasks, in arbitrary order."""
         return self._open.values()
 
     @property
@@ -138,11 +140,11 @@ class LoopLedger:
 
     @property
     def failure(self) -> Failure | None:
-        """The loop's failure, once no result before it is missing."""
+        """The loop's failure, or None until all items before the failed one have finished."""
         return None if self._failure is None or self._open else self._failure[1]
 
     def add(self, batch: LoopBatch) -> None:
-        """Queue a batch as one task. After a failure it is only counted: its items come later."""
+        """Queue a batch as one task. After a failure, only count it, since it will never run."""
         index = self.batches_added
         count = batch.split.count
         self.batches_added += 1
@@ -157,11 +159,11 @@ class LoopLedger:
         return self._open.get(task.place) is task
 
     def number_of(self, task: MapTask) -> int:
-        """Return the number of an open task's first item in the loop."""
+        """Return the loop-wide index of an unfinished task's first item."""
         return self.batches[task.index].split.first_index + task.first
 
     def peek(self) -> MapTask | None:
-        """Return the first task that waits, unless it is held back."""
+        """Return the first waiting task, or None if there is none or it is held back."""
         while self._waiting:
             if (task := self._open.get(self._waiting[0])) is not None:
                 return None if self._is_held_back(task) else task
@@ -173,12 +175,14 @@ class LoopLedger:
         return is_full and self._untaken_firsts[0] < self.number_of(task)
 
     def note_taken(self, firsts: Iterable[int]) -> None:
-        """Note that the reader has taken the outcomes that begin with these items. Those that did
-        not come from this ledger are ignored."""
+        """Record that the reader has consumed the outcomes that start at these item indices.
+
+        Outcomes that did not come from this ledger are ignored.
+        """
         for first in firsts:
             self.untaken_bytes -= self._untaken.pop(first, 0)
-        # A heap can only drop its least entry cheaply, so taken items stay until they reach the
-        # top. If they are the majority, it is rebuilt: a sorted list is a valid heap.
+        # A heap can only remove its smallest entry cheaply, so consumed items stay until they reach
+        # the top. If they are the majority, rebuild it: a sorted list is a valid heap.
         heap = self._untaken_firsts
         if len(heap) > 2 * len(self._untaken):
             heap[:] = sorted(self._untaken)
@@ -186,24 +190,25 @@ class LoopLedger:
             heapq.heappop(heap)
 
     def pop(self) -> None:
-        """Note that the task of :meth:`peek` no longer waits."""
+        """Remove the task that :meth:`peek` returned from the queue."""
         heapq.heappop(self._waiting)
 
     def put_back(self, task: MapTask) -> None:
         heapq.heappush(self._waiting, task.place)
 
     def divide(self, task: MapTask, at: int) -> MapTask | None:
-        """Let the items from this one on wait as a task of their own, unless one part is empty."""
+        """Divide a task before item ``at``, and queue the rest. Return None if a part is empty."""
         if not task.first < at < (task.end or 0):
             return None
         rest = task.divide(at, 0)
         self._open[task.index, at] = rest
-        task.following = None  # or the first task would keep all later ones in memory
+        # Unlink the tasks, or the first one would keep all later ones alive.
+        task.following = None
         self.put_back(rest)
         return rest
 
     def complete(self, task: MapTask, output: MapOutput, repeated: int = 0) -> None:
-        """Take the outcomes of all items of an open task. See :class:`ItemOutcomes`."""
+        """Complete a task with an attempt's output. See :class:`ItemOutcomes` for ``repeated``."""
         tally = output.tally
         part = None if output.kept is None else output.kept.part
         results = b"" if part is None else part.inline
@@ -212,7 +217,7 @@ class LoopLedger:
         self.outcomes[-1] = self.outcomes[-1]._replace(repeated=repeated)
 
     def complete_before(self, task: MapTask, end: int, results: bytes) -> None:
-        """Complete an open task's items before position ``end``. The task keeps the others."""
+        """Complete a task's items before position ``end``. The task keeps its remaining items."""
         done = MapTask(task.index, size_bytes=0, first=task.first, last=end)
         task.first = end
         self._open[task.place] = task
@@ -244,19 +249,19 @@ class LoopLedger:
             self.bytes_done += self.batches.pop(task.index).size_bytes
 
     def mark_reused(self, stored_id: int) -> None:
-        """Note that the item which was completed last received this stored answer."""
+        """Record that the most recently completed item used the cached result with this id."""
         self.items_reused += 1
         self.outcomes[-1] = self.outcomes[-1]._replace(stored_id=stored_id)
 
     def note_reused(self, count: int, counters: Mapping[str, int]) -> None:
-        """Count items that have needed no task, and the counters of their results."""
+        """Count cached items that needed no task, and add the counters stored with them."""
         self.items_reused += count
         self.items_done += count
         self.results += count
         self.count(Tally(tuple(sorted(counters.items()))))
 
     def note_copies(self, count: int, skipped: Sequence[BadRecord]) -> None:
-        """Count items that received the outcome of an equal item. Some of them can be skipped."""
+        """Count items that received the outcome of an equal item, including skipped ones."""
         self.items_done += count
         self.items_copied += count
         self.results += count - len(skipped)
@@ -266,15 +271,17 @@ class LoopLedger:
             self.count(tally, (self.batches_added, self.items_copied))
 
     def count(self, tally: Tally, place: TaskPlace = (0, 0)) -> None:
-        """Add what user code has counted, skipped or warned of."""
+        """Add a tally of counters, skipped items and warnings to the loop's total."""
         if tally != NO_TALLY:
             self.tally.add("map", place, tally)
 
     def fail(self, failure: Failure, place: TaskPlace = (0, 0)) -> None:
-        """Cancel the tasks from this place on, unless an earlier one has failed, or the loop's
-        failure is final already."""
-        # A plain loop raises the error of its first bad item, so the position decides which failure
-        # counts, and not the time of arrival.
+        """Record a failure, and cancel all tasks from position ``place`` onwards.
+
+        This has no effect if an earlier task has failed, or if the loop's failure is already final.
+        """
+        # A plain loop raises the error of its first bad item, so the failure with the lowest
+        # position wins, regardless of which was received first.
         if self._failure is None or (self._open and place < self._failure[0]):
             self._failure = place, failure
             self._open = {known: task for known, task in self._open.items() if known < place}

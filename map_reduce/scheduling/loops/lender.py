@@ -1,7 +1,7 @@
 """Lends the workers of a node to loops.
 
 The node does no scheduling for a loop. It passes the script's attempts to its pool, where they
-share the slots with the attempts of jobs, and keeps their events until the script fetches them.
+share the slots with the attempts of jobs, and buffers their events until the script fetches them.
 Data that is too large for a message in either direction is passed in files.
 
 If a script stops responding, the node *clears* its link: it frees the slots, processes and files,
@@ -88,44 +88,45 @@ if TYPE_CHECKING:
 log = logging.getLogger("map_reduce.loops.lender")
 
 LOOPS_MAX = 4096
-"""Maximum number of loops on a node at a time. It remembers as many that have ended."""
+"""Maximum number of concurrent loops on a node, and of finished loops that it remembers."""
 
 CLEARED_LOOPS_MAX = 256
-"""Maximum number of loops of absent scripts that a node remembers."""
+"""Maximum number of loops with a disconnected script that a node remembers."""
 
 CLEARED_BYTES_MAX = 64 << 20
-"""Maximum total size of the events that it keeps for these loops."""
+"""Maximum total size of the events that a node buffers for disconnected scripts."""
 
 EVENTS_BYTES_MAX = 1 << 20
-"""A reply ends with the event that exceeds this size."""
+"""Soft limit on the size of the events in one reply. The last event can exceed it."""
 
 INLINE_PART_BYTES_MAX = 16 << 10
-"""Maximum size of the printed lines or early results inside an event. More are kept in a file."""
+"""Maximum size of the printed lines or early results in an event. Larger data goes in a file."""
 
 STORE_HOLD_S = 1.0
-"""How long a script's request waits until answers are stored."""
+"""Maximum time that a script's request blocks while call results are being stored."""
 
 STORE_S_MAX = 10.0
-"""How long a node that closes waits until answers are stored."""
+"""Maximum time that a node waits at shutdown for call results to be stored."""
 
 CLOSING = "the node is closing"
 LEFT = "its script left the loop"
 
 
 class LenderHooks(NamedTuple):
-    """What a lender needs of the rest of its node.
+    """The callbacks through which a lender uses the rest of its node.
 
     Attributes:
-        on_events: called with the id of a loop that has events, or the name of an attendance that
-            is over. It must not wait.
-        refusal: returns why the node cannot take data now, or "".
-        wrote: takes the lines that the attempts of a loop print.
-        attempt_ended: takes the phase and the outcome of each attempt.
-        loop_ended: takes the last state of a loop that was shown here, and whether to announce it.
-        open_writer: returns what stores the answers of the loop with this id and these calls.
-        open_reader: returns what finds the answers under a key of the cache.
-        take_kept: moves a script's upload to a path, and returns whether it was still there.
-        has_unseen: whether the loop with this id has printed lines that the node only keeps.
+        on_events: called with the id of a loop that has new events, or the name of an
+            ``AttendLoop`` request that has ended. It must not block.
+        refusal: returns the reason why the node cannot accept data now, or "".
+        wrote: receives the lines that a loop's attempts print.
+        attempt_ended: receives the phase and outcome of each attempt.
+        loop_ended: receives the final state of a loop that this node listed, and whether to notify
+            the other nodes.
+        open_writer: returns a writer for a loop's call results, given its id and call settings.
+        open_reader: returns a reader for the call results under a cache key.
+        take_kept: moves a script's earlier upload to a path, and returns whether it still existed.
+        has_unseen: returns whether a loop has printed lines that the node only stores.
     """
 
     on_events: Callable[[str], None]
@@ -140,10 +141,10 @@ class LenderHooks(NamedTuple):
 
 
 class Lender:
-    """Runs the attempts of loops on one node. Safe to use from many threads.
+    """Runs the attempts of loops on one node. Thread-safe.
 
     Args:
-        folder: for data; workers can read it.
+        folder: the directory for the loops' data files. Workers must be able to read it.
     """
 
     def __init__(self, pool: WorkerPool, gpus: int, folder: Path, hooks: LenderHooks) -> None:
@@ -152,15 +153,16 @@ class Lender:
         self._gpus = gpus
         self._folder = folder
         self._hooks = hooks
-        self._lock = threading.Lock()  # never held while the pool or a hook is called
+        # This lock is never held while calling the pool or a hook.
+        self._lock = threading.Lock()
         self._loops: dict[str, LentLoop] = {}
         self._over: OrderedDict[str, LoopOver] = OrderedDict()
         self._file_numbers = itertools.count()
-        self._journals: list[LoopJournals] = []  # also of loops that have ended
+        self._journals: list[LoopJournals] = []  # includes those of finished loops
         self._is_closing = False
 
     def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
-        """Return the handler of each request of a loop's script."""
+        """Return the handler for each type of request that a loop's script can send."""
         return {
             OrderLoop: self._order,
             TakeLoopData: self._take,
@@ -171,7 +173,7 @@ class Lender:
         }
 
     def stop_calls(self) -> None:
-        """Stop the loops that have a cache for good, and wait until their answers are stored."""
+        """Permanently stop all cached loops, and wait until their call results are stored."""
         with self._lock:
             self._is_closing = True
             loops = [loop for loop in self._loops.values() if loop.journals is not None]
@@ -190,7 +192,7 @@ class Lender:
         return Done() if _await_stored(journals, STORE_HOLD_S) else Busy()
 
     def has_events(self, message: GetLoopEvents | AttendLoop) -> bool:
-        """Whether the answer is ready."""
+        """Return whether a long-polling request can be completed now."""
         if isinstance(message, AttendLoop):
             return message.job_id in self._over
         loop = self._find(message.job_id, message.link, message.ordered)
@@ -200,16 +202,17 @@ class Lender:
             return loop.ready > message.received or (loop.cleared is not None and not loop.unstored)
 
     def end(self, job_id: str, reason: str = CANCELLED, *, notifies_others: bool = False) -> None:
-        """Stop a loop and forget it, if the node has one with this id.
+        """Stop and remove the loop with this id, if the node has one.
 
         Args:
-            notifies_others: whether the other nodes are to end it too, if this one shows it.
+            notifies_others: whether to end the loop on the other nodes too, if this node lists it.
         """
         with self._lock:
             loop = self._loops.pop(job_id, None)
             if loop is None:
                 return
-            # Remember the end, so that a late request gets its reason and starts no new loop.
+            # Remember that the loop has ended, so that a late request gets the reason instead of
+            # creating a new loop.
             self._over[job_id] = LoopOver(reason)
             if len(self._over) > LOOPS_MAX:
                 self._over.popitem(last=False)
@@ -218,10 +221,10 @@ class Lender:
             self._hooks.loop_ended(job, notifies_others)
 
     def clear_absent(self, is_held: Callable[[str], bool]) -> None:
-        """Free all that loops have here whose scripts are absent. Call this every few seconds.
+        """Free the resources of loops whose scripts have disconnected. Call this every few seconds.
 
         Args:
-            is_held: whether the node holds the :class:`AttendLoop` with this name.
+            is_held: returns whether the :class:`AttendLoop` request with this name is still open.
         """
         with self._lock:
             loops = [*self._loops.values()]
@@ -234,8 +237,11 @@ class Lender:
         self._limit_cleared()
 
     def _clear_absent(self, loop: LentLoop) -> None:
-        """Stop a loop without ending it. The events of its lanes stay in memory, since these calls
-        can have cost money, and count towards ``calls_max``."""
+        """Suspend a loop whose script has disconnected, so that it can resume later.
+
+        The events of its call streams stay in memory, since those calls may have cost money, and
+        count towards ``calls_max``.
+        """
         from map_reduce.scheduling.loops.lent_loop import load_results
 
         with self._lock:
@@ -259,7 +265,7 @@ class Lender:
             self._hooks.loop_ended(job, False)
 
     def _limit_cleared(self) -> None:
-        """Forget all but the latest loops of absent scripts, because most scripts never return."""
+        """Evict the oldest loops of disconnected scripts, because most scripts never return."""
         with self._lock:
             absent = [
                 loop for loop in reversed(self._loops.values()) if loop.last_seen_s == math.inf
@@ -274,9 +280,13 @@ class Lender:
                 self.board.forget(loop.job_id)
 
     def _find(self, job_id: str, link: int, ordered: int) -> LentLoop | Message:
-        """Return the state of a link that has sent ``ordered`` orders, or else the reply to
-        send."""
-        from map_reduce.scheduling.loops.lent_loop import LentLoop  # late: only loops need it
+        """Look up or create a loop's state for a link, or return an error response to send instead.
+
+        ``ordered`` is the number of ``OrderLoop`` messages that the script has already sent on this
+        link.
+        """
+        # Imported lazily, because only loops need it.
+        from map_reduce.scheduling.loops.lent_loop import LentLoop
 
         with self._lock:
             known = self._loops.get(job_id)
@@ -285,15 +295,16 @@ class Lender:
             if known is not None and known.link == link and known.ordered >= ordered:
                 known.last_seen_s = time.monotonic()
                 return known.refusal or known
-            # Either the node lacks the link's earlier orders, as after a restart, or a newer link
-            # has replaced this one.
+            # Either the node has missed the link's earlier messages, for example because it
+            # restarted, or a newer link has replaced this one.
             if ordered or (known is not None and known.link > link):
                 return NoJob(job_id)
             if known is None and len(self._loops) >= LOOPS_MAX:
                 return No(f"the node is already running {LOOPS_MAX} loops")
             loop = LentLoop(job_id, link)
             self._loops[job_id] = loop
-            loop.ordering.acquire()  # the pool must have stopped the earlier link's attempts first
+            # Block the new link's commands until the pool has stopped the previous link's attempts.
+            loop.ordering.acquire()
         try:
             if known is not None:
                 with known.ordering:
@@ -333,21 +344,23 @@ class Lender:
             if not self._is_current(loop):
                 return self._over.get(loop.job_id) or NoJob(loop.job_id)
             try:
-                # A script repeats a message whose reply was lost. Its orders must not run twice.
+                # A script resends a message if the reply was lost. Its commands must not run twice.
                 if message.number == loop.ordered and loop.refusal is None:
                     self._execute_all(loop, message.orders)
                     loop.ordered += 1
             except (MapReduceError, OSError, KeyError) as error:
-                # Keep the refusal for later requests, because this reply can be lost too.
+                # Remember the error for later requests, because this reply can be lost too.
                 loop.refusal = No(f"the node could not run the loop's tasks: {error}")
-            if loop.refusal is not None or loop.job_id not in self._loops:  # or it has ended
+            # Clean up if a command failed, or if the loop has ended in the meantime.
+            if loop.refusal is not None or loop.job_id not in self._loops:
                 self._clear(loop)
         if loop.refusal is not None:
             return self._over.get(loop.job_id) or loop.refusal
         return LoopCapacity(self._pool.slots, self._gpus)
 
     def _execute_all(self, loop: LentLoop, orders: Sequence[LoopOrder]) -> None:
-        if loop.cleared is not None:  # the script learns that after the last event
+        # Start no more work on a cleared link. The script finds out after fetching the last event.
+        if loop.cleared is not None:
             orders = [order for order in orders if isinstance(order, ShowLoop | EndLoop)]
         needs_space = not loop.ordered or any(isinstance(order, PutData) for order in orders)
         if needs_space and (refusal := self._hooks.refusal()):
@@ -367,7 +380,8 @@ class Lender:
                 link.feed(order, tuple(_find_file(loop, ref) for ref in refs))
             case AllowCalls() if (link := loop.attempts.get(order.attempt)) is not None:
                 link.allow(order.allowance)
-                if not link.is_connected:  # otherwise its worker confirms that
+                # Confirm the new quota here if no worker is connected yet to do so.
+                if not link.is_connected:
                     self._add_event(loop, LaneStatus(order.attempt, link.status))
             case PutData():
                 self._put(loop, order)
@@ -388,14 +402,15 @@ class Lender:
             return loop
         take_kept = self._hooks.take_kept
         with loop.ordering:
-            if message.name not in loop.files:  # or the message is repeated
+            # If the file already exists, this message is a duplicate.
+            if message.name not in loop.files:
                 if take_kept is None or not take_kept(message.kept, path := self._name_file()):
                     return No("the node no longer keeps that upload")
                 self._keep(loop, message.name, path)
         return Done()
 
     def _name_file(self) -> Path:
-        """No file's name begins with that of another one."""
+        """Return the path for a new data file. No file name is a prefix of another."""
         self._folder.mkdir(exist_ok=True)
         return self._folder / f"loop-{next(self._file_numbers)}.data"
 
@@ -457,9 +472,8 @@ class Lender:
         self._pool.submit(task)
 
     def _get_journals(self, loop: LentLoop, calls: CallWork) -> LoopJournals:
-        from map_reduce.scheduling.loops.journals import (
-            LoopJournals,  # late: few loops have a cache
-        )
+        # Imported lazily, because few loops use the cache.
+        from map_reduce.scheduling.loops.journals import LoopJournals
 
         with self._lock:
             if self._is_closing:
@@ -472,7 +486,8 @@ class Lender:
             return loop.journals
 
     def _get_lookups(self, loop: LentLoop, calls: CallWork) -> LoopLookups:
-        from map_reduce.scheduling.loops.lookups import LoopLookups  # late: few loops have a cache
+        # Imported lazily, because few loops use the cache.
+        from map_reduce.scheduling.loops.lookups import LoopLookups
 
         with self._lock:
             if loop.lookups is None:
@@ -493,8 +508,11 @@ class Lender:
     def _on_entry(
         self, loop: LentLoop, id_: AttemptId, journal: LaneJournal | None, name: str, path: Path
     ) -> None:
-        """Take a lane's journal, or the large result of an item, which is named by its number.
-        Nobody reads the records that are skipped."""
+        """Handle a file from a worker: a call stream's journal, or one item's large result.
+
+        A result file is named after its item's index. The file of skipped records is deleted, since
+        loops never read it.
+        """
         if name == BAD_RECORDS_FILE:
             discard_file(path)
         elif journal is None or name.isdigit():
@@ -525,7 +543,8 @@ class Lender:
         path = self._name_file()
         try:
             path.write_bytes(data)
-        except OSError as error:  # the calls must not count without their lines
+        # Fail the link, so that calls do not count as finished without their printed lines.
+        except OSError as error:
             loop.refusal = No(f"the node could not keep printed lines or results: {error}")
         self._keep(loop, path.stem, path)
         part = OutputPart(part.records, b"", BlockRef(path.stem, len(data), b""))
@@ -551,7 +570,9 @@ class Lender:
             self._keep(loop, kept[0], data)
         self._hooks.attempt_ended(id_.phase, outcome)
         self._add_event(loop, BatchEnded(id_, outcome), kept)
-        with self._lock:  # last, or a link that is cleared now would report nothing of this lane
+        # Remove the attempt last. Otherwise, a link that is cleared in between would report nothing
+        # about this call stream.
+        with self._lock:
             loop.attempts.pop(id_, None)
 
     def _add_event(
@@ -563,15 +584,15 @@ class Lender:
     ) -> None:
         """Queue an event for the script.
 
-        With a ``journal``, this event and all later ones wait until its rows are stored. So the
-        next run need not pay again for an answer that the script has received.
+        With a ``journal``, this event and all later ones are withheld until the journal's rows are
+        stored. The next run therefore never pays again for a result that the script has received.
         """
         with self._lock:
             number = loop.received + len(loop.events)
             if journal is not None:
                 loop.unstored.add(number)
             is_outdated = len(loop.events) > LOOPS_MAX and isinstance(event, LaneStatus)
-            # Statuses would pile up while the script is cut off.
+            # Drop excess status events, which would pile up while the script is disconnected.
             if not is_outdated and loop.cleared is None:
                 loop.events.append((event, [*kept]))
         if journal is None:
@@ -590,7 +611,8 @@ class Lender:
             return loop
         fetched: list[Path | None] = []
         with self._lock:
-            # Events stay until a later request confirms them, so a lost reply loses nothing.
+            # Events are kept until a later request acknowledges them, so a lost reply loses
+            # nothing.
             while loop.events and loop.received < message.received:
                 fetched += (loop.files.pop(name, None) for name in loop.events.popleft()[1])
                 loop.received += 1

@@ -25,30 +25,34 @@ log = logging.getLogger("map_reduce.loops.lent_loop")
 
 
 class LentLoop:
-    """The attempts, files and events of one link.
+    """A node's attempts, files and events for one link between a loop's script and the node.
 
     Attributes:
-        last_seen_s: when its script was last known to be there; infinite while it is absent.
-        unstored: the numbers of the events whose answers are on their way into the cache.
-        cleared: the answer after the last event, once the node has cleared the link.
-        results: those of the events of a cleared link, by their names.
-        kept_bytes: the size of these events and results.
+        last_seen_s: when the script was last known to be connected, or infinity while it is absent.
+        unstored: the sequence numbers of the events whose call results are still being cached.
+        cleared: the response to send after the last event, once the node has cleared the link.
+        results: the result files of a cleared link's events, loaded into memory, by name.
+        kept_bytes: the total size of a cleared link's events and results.
     """
 
     def __init__(self, job_id: str, link: int) -> None:
         self.job_id = job_id
         self.link = link
         self.last_seen_s = time.monotonic()
-        self.ordering = threading.Lock()  # held while orders are executed
+        self.ordering = threading.Lock()  # held while the script's commands are executed
         self.ordered = 0
-        self.refusal: No | None = None  # the answer to all requests, once an order has failed
+        # The response to all further requests, once a command has failed.
+        self.refusal: No | None = None
         self.attempts: dict[AttemptId, LaneLink | None] = {}
         self.has_lanes = False
         self.files: dict[str, Path] = {}
-        self.journals: LoopJournals | None = None  # once it has a lane with a cache
-        self.lookups: LoopLookups | None = None  # if that cache has answers
+        # Created when the first cached call stream starts.
+        self.journals: LoopJournals | None = None
+        # Created only if the cache already has results for the loop.
+        self.lookups: LoopLookups | None = None
         self.received = 0
-        self.events: deque[tuple[LoopEvent, list[str]]] = deque()  # with the names of their results
+        # Unacknowledged events, each with the names of its result files.
+        self.events: deque[tuple[LoopEvent, list[str]]] = deque()
         self.unstored: set[int] = set()
         self.cleared: LinkCleared | None = None
         self.results: dict[str, bytes] = {}
@@ -56,18 +60,18 @@ class LentLoop:
 
     @property
     def ready(self) -> int:
-        """The number of the first event that the script cannot get yet."""
+        """The sequence number of the first event that the script cannot fetch yet."""
         return min(self.unstored, default=self.received + len(self.events))
 
     def drop_events(self) -> None:
-        """Keep nothing for the script's return. It then has to repeat these calls."""
+        """Discard the buffered events and results. If the script returns, it repeats the calls."""
         self.events.clear()
         self.cleared = LinkCleared()
         self.results = {}
         self.kept_bytes = 0
 
     def count_calls(self) -> LinkCleared:
-        """Return how many calls the lanes have begun that have not ended."""
+        """Return the number of calls that each unfinished call stream has started."""
         lanes = ((id_, link) for id_, link in self.attempts.items() if link is not None)
         return LinkCleared(tuple((id_, link.final_calls) for id_, link in lanes))
 
@@ -75,8 +79,10 @@ class LentLoop:
 def load_results(
     events: Iterable[LoopEvent], files: dict[str, Path], bytes_max: int
 ) -> tuple[dict[str, bytes], int] | None:
-    """Return the contents of the files, and their size together with that of the events; None if
-    that is too large, or a file cannot be read."""
+    """Read result files into memory, and return them with the total size of the files and events.
+
+    Return None if that size exceeds ``bytes_max``, or if a file cannot be read.
+    """
     try:
         size_bytes = sum(len(msgspec.msgpack.encode(event)) for event in events)
         size_bytes += sum(path.stat().st_size for path in files.values())

@@ -1,4 +1,4 @@
-"""Looks up cached results for the lanes of a loop, in the cache of their node."""
+"""Looks up call results in the node's cache on behalf of a loop's call streams."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from map_reduce.workers.call_channel import CallLink
 
 
 class LoopLookups:
-    """Serves the lookups of one loop in a thread of its own, so that no slot waits for the cache.
+    """Serves one loop's cache lookups in a background thread, so that slots never block on them.
 
-    The reader loads its index at the first lookup, which a loop over built-in data never makes.
-    The thread starts at once, since none can start while a script exits.
+    The reader loads its index on the first lookup, which a loop over built-in data types never
+    makes. The thread starts eagerly, since threads cannot be started while a script is exiting.
     """
 
     def __init__(self, reader: AnswerReader) -> None:
@@ -24,7 +24,7 @@ class LoopLookups:
         threading.Thread(target=self._run, name="map-reduce-lookups", daemon=True).start()
 
     def look_up(self, link: CallLink, request: bytes) -> None:
-        """Send a lane the answers that it has asked for. This does not wait."""
+        """Queue a call stream's lookup request without blocking. The reply is sent on ``link``."""
         self._requests.put((link, request))
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Adds up the costs of a loop's attempts, for its report and its timeline."""
+"""Aggregates the metrics of a loop's attempts for its report and timeline."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from map_reduce.scheduling.jobs.timeline import TimelineRecorder
 from map_reduce.scheduling.loops.ledger import LoopLedger
 
 SPANS_MAX = 600
-"""The script sends its timeline to a node repeatedly, so it must stay small."""
+"""Maximum number of spans in a loop's timeline, which the script repeatedly sends to a node."""
 
 SAMPLED_TIMES_MAX = 1000
 
 
 class LoopMetrics:
-    """The costs of one loop so far. ``length``: the number of its items, if it is known."""
+    """A loop's metrics so far. ``length`` is its total number of items, if known."""
 
     def __init__(self, began_s: float, length: int | None) -> None:
         self.time_left = TimeLeftEstimator(reduces=False)
@@ -25,18 +25,19 @@ class LoopMetrics:
         self.timeline = TimelineRecorder(began_s, spans_max=SPANS_MAX)
         self.attempts = self.failed = self.calls_started = self.calls_retried = 0
         self._sums = dict.fromkeys(Counts.__struct_fields__, 0.0)
-        self._times: list[float] = []  # of every ``_step``-th attempt that counts
+        # Sampled durations: one for every _step successful attempts.
+        self._times: list[float] = []
         self._step = 1
         self._counted = 0
         self._longest_s = 0.0
 
     def count_attempt(self, *, has_failed: bool) -> None:
-        """Count an attempt at a batch, or at an item of a lane."""
+        """Count an attempt at a batch, or at a single item of a call stream."""
         self.attempts += 1
         self.failed += has_failed
 
     def count_item(self) -> None:
-        """Count an item of a lane that has its outcome."""
+        """Count a finished item of a call stream."""
         self.attempts += 1
         self._counted += 1
 
@@ -45,7 +46,7 @@ class LoopMetrics:
         self._sums["wall_s"] += counts.wall_s
 
     def mark(self, now_s: float, ledger: LoopLedger, attempts: int, slots: int) -> None:
-        """Note the loop's progress. Answers from the cache say nothing about its pace."""
+        """Record the loop's progress. Cached results are excluded from the time estimate."""
         if self._length is not None and (needed := self._length - ledger.items_reused) > 0:
             share = (ledger.items_done - ledger.items_reused) / needed
             self.time_left.note_mapped(min(1.0, share), now_s)
@@ -59,7 +60,7 @@ class LoopMetrics:
             )
 
     def add(self, counts: Counts) -> None:
-        """Add the work of an attempt that counts."""
+        """Add the metrics of a successful attempt."""
         for name, value in zip(self._sums, msgspec.structs.astuple(counts), strict=True):
             self._sums[name] += value
         if not self._counted % self._step:

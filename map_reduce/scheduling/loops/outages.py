@@ -20,7 +20,7 @@ from map_reduce.messages.work import Failure
 
 
 class _UncachedRange(msgspec.Struct):
-    """Items that need a call and have no cached item between them."""
+    """A run of consecutive uncached items, with its failure streak."""
 
     streak: FailureStreak = FailureStreak()
     streak_since_s: float = 0.0
@@ -68,7 +68,8 @@ class OutageDetector:
             failures=items.streak.failures + 1,
             outages=items.streak.outages + failed.outages,
         )
-        # Lanes hold two items per concurrent call.
+        # Call streams hold two items per concurrent call, so a range's last items cannot stop the
+        # loop. See the module docstring.
         if items is not self._last_range and items.unfinished < 2 * (self._concurrency or slots):
             return None
         if items.streak.is_too_long(self._concurrency, now_s - items.streak_since_s):

@@ -17,28 +17,30 @@ from map_reduce.scheduling.jobs.tasks import MapTask
 from map_reduce.scheduling.loops.ledger import LoopLedger, TaskPlace
 
 URGENT_WAIT_S = 1.0
-"""How long an urgent task waits for a slot. Later items that end in this time are not stopped."""
+"""How long an urgent task waits for a free slot before it preempts a later item."""
 
 
 class PendingErrors:
-    """The failures of one loop that await another try."""
+    """Tracks the failures of one loop whose items are waiting for a retry."""
 
     def __init__(self, ledger: LoopLedger, *, skips: bool) -> None:
         self._ledger = ledger
         self._skips = skips
-        self._spans: set[tuple[TaskPlace, TaskPlace]] = set()  # their first and last items
+        # The positions of the first and last item of each failed range.
+        self._spans: set[tuple[TaskPlace, TaskPlace]] = set()
 
     def __bool__(self) -> bool:
         return bool(self._spans) or self._ledger.is_failing
 
     def add(self, task: MapTask, record: int | None = None) -> None:
-        """Note that a task has failed, at this item of its batch if that is known."""
+        """Record that a task failed. ``record`` is the failed item's index in its batch, if
+        known."""
         if not self._skips:
             last = (task.end or 1) - 1 if record is None else max(task.first, record)
             self._spans.add((task.place, (task.index, last)))
 
     def forget_settled(self) -> None:
-        """Forget the failures whose items received their results after all."""
+        """Forget the failures whose items have since succeeded."""
         if self._spans:
             places = [task.place for task in self._ledger.open_tasks]
             self._spans = {

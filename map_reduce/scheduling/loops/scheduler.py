@@ -1,8 +1,8 @@
-"""Decides where the tasks of a loop run. This module has the logic that batches and lanes share.
+"""Decides where a loop's tasks run. This module has the logic common to batches and call streams.
 
-A scheduler is pure. Its driver passes it items, nodes, the nodes' events and the time, and
-then calls :meth:`LoopScheduler.take_orders`. The events of each node arrive in order, exactly
-once. After :meth:`LoopScheduler.lose`, no more arrive from the attempts that were on that node.
+A scheduler does no I/O. Its driver passes it items, nodes, the nodes' events and the time, and then
+calls :meth:`LoopScheduler.take_orders`. Each node's events must be delivered in order, exactly
+once. After :meth:`LoopScheduler.lose`, no more events are delivered for that node's attempts.
 """
 
 from __future__ import annotations
@@ -28,11 +28,14 @@ from map_reduce.scheduling.loops.metrics import LoopMetrics
 from map_reduce.scheduling.loops.pending_errors import PendingErrors
 
 LOSSES_MAX = 20
-"""How often a task can be lost with its node."""
+"""Maximum number of times that a loop's task can be lost with its node."""
 
 MEMBERS_GAP_S_MAX = 5.0
-"""A longer time between two lists of members counts only this much towards a stall. The script was
-stopped or cut off, so it knows nothing about the nodes of that time."""
+"""Maximum time between two membership updates that counts towards the stall timeout.
+
+A longer gap means that the script was suspended or disconnected, so it knows nothing about the
+nodes during that time.
+"""
 
 NO_MASTER = Address("a script", 0)
 
@@ -41,15 +44,16 @@ class LoopSettings(NamedTuple):
     """The settings of a loop.
 
     Attributes:
-        rules: as for a job. The reader of the outcomes checks how many items can be skipped.
-        attempts_max: how many attempts at a task can fail through their own fault.
-        lease_s: of an allowance; infinite if no worker can be cut off from the script.
-        length: the number of items, if it is known.
-        workers_max: how many batches can run at a time on all nodes together; None: no limit.
-        label: names the stored answers for people.
+        rules: the same rules as for a job. The reader of the outcomes enforces the skip limit.
+        attempts_max: maximum number of failed attempts per task, not counting lost attempts.
+        lease_s: how long a quota is valid. Infinite if workers cannot lose contact with the script.
+        length: the number of items, if known.
+        workers_max: maximum number of concurrent batches across all nodes, or None for no limit.
+        label: a human-readable name for the cached call results.
         untaken_bytes_max: as in :class:`LoopLedger`.
-        is_inline: whether the loop's reader makes the calls. A lane then gets a single item.
-        sends_early_results: whether a slow item's batch sends the results of its earlier items.
+        is_inline: whether the reader's thread makes the calls. If so, a call stream gets one item
+            at a time.
+        sends_early_results: whether a batch sends the results that precede a slow item early.
     """
 
     job_id: str
@@ -65,12 +69,12 @@ class LoopSettings(NamedTuple):
 
 
 class LoopScheduler:
-    """Keeps the nodes of a loop and the attempts on them. A subclass starts the attempts.
+    """Base class that tracks a loop's nodes and attempts. Subclasses start the attempts.
 
     Attributes:
-        nodes: those that can run the loop's tasks, with the slots that it can use there.
-        pending_nodes: those that were contacted, but have not reported their capacity yet.
-        round_trip_s: about how long a node takes to answer.
+        nodes: the nodes that can run the loop's tasks, with the slots that it can use on each.
+        pending_nodes: the nodes that were contacted, but have not reported their capacity yet.
+        round_trip_s: the approximate round-trip time to a node.
     """
 
     def __init__(self, settings: LoopSettings, now_s: Callable[[], float]) -> None:
@@ -87,8 +91,10 @@ class LoopScheduler:
         self._capacities: dict[Member, LoopCapacity] = {}
         self._refusal: tuple[Member, str] | None = None
         self._had_gpus = False
-        self._stalled_s = 0.0  # for how long tasks have waited that no node can run
-        self._listed_s = math.inf  # when the members were last noted during that time
+        # How long tasks have been waiting without any node that can run them.
+        self._stalled_s = 0.0
+        # Time of the last membership update during the current stall.
+        self._listed_s = math.inf
         unlimited = replace(settings.rules, skips_max=-1)
         self._retries = RetryPolicy(unlimited, settings.attempts_max, self.ledger, self)
 
@@ -103,7 +109,7 @@ class LoopScheduler:
 
     @property
     def batches_wanted(self) -> int:
-        """How many batches without outcomes keep all workers busy."""
+        """The number of unfinished batches that is needed to keep all workers busy."""
         raise NotImplementedError
 
     @property
@@ -116,7 +122,7 @@ class LoopScheduler:
 
     @property
     def has_cache(self) -> bool:
-        """Whether the answers are stored."""
+        """Whether the loop's call results are cached."""
         return False
 
     @property
@@ -128,7 +134,7 @@ class LoopScheduler:
         """Record that a cached item follows the items added so far."""
 
     def end_calls(self) -> None:
-        """Let no further call begin. Only a loop with a cache needs that before it finishes."""
+        """Prevent any new calls from starting. Only a cached loop needs this before it finishes."""
         raise NotImplementedError
 
     def able(self, readers_only: bool = False) -> list[NodeState]:
@@ -141,7 +147,7 @@ class LoopScheduler:
     def note_capacity(
         self, member: Member, capacity: LoopCapacity, *, is_cached: bool = False
     ) -> None:
-        """Record a node's capacity, which also shows that it accepts orders.
+        """Record a node's capacity, which also shows that it accepts commands.
 
         Args:
             is_cached: whether it was reported before this loop started, so the node may be gone.
@@ -161,7 +167,7 @@ class LoopScheduler:
         raise NotImplementedError
 
     def note_members(self, members: Collection[Member]) -> None:
-        """Note the nodes of a cluster that answers. Fail the loop if none will run its tasks."""
+        """Process a cluster's current member list, and fail the loop if no node can run it."""
         now_s = self._now_s()
         rules = self._settings.rules
         if self.nodes or not self.ledger:
@@ -191,7 +197,7 @@ class LoopScheduler:
         it. None means that the number is unknown. An attempt that is not listed never started."""
 
     def lose(self, member: Member, reason: str) -> None:
-        """Stop using a node, and let its tasks wait for others."""
+        """Stop using a node, and requeue its tasks."""
         self._capacities.pop(member, None)
         self.pending_nodes.discard(member)
         self._refusal = member, reason
@@ -205,11 +211,11 @@ class LoopScheduler:
                         self.ledger.fail(job_failures.lost_too_often(task, why), task.place)
 
     def tick(self) -> None:
-        """Note that time has passed."""
+        """Run the scheduler's periodic checks."""
         raise NotImplementedError
 
     def take_orders(self) -> list[tuple[Member, LoopOrder]]:
-        """Return what the nodes are to do after all that has happened."""
+        """Assign waiting tasks, then return and clear the commands to send to the nodes."""
         if problem := self.ledger.tally.counter_problem():
             self.ledger.fail(job_failures.too_many_counters(problem))
         self._assign()
@@ -218,16 +224,17 @@ class LoopScheduler:
         return orders
 
     def finish(self, *, is_done: bool) -> None:
-        """Note the end of the loop, which also ends its attempts."""
-        for attempt in reversed([*self.attempts.values()]):  # so that none gets a slot
+        """Mark all remaining attempts as ended, because the loop has finished."""
+        # Iterate in reverse, so that no queued attempt inherits a slot.
+        for attempt in reversed([*self.attempts.values()]):
             self._end(attempt, "map" if is_done else "stopped")
 
     def _assign(self) -> None:
-        """Give waiting tasks to workers."""
+        """Assign waiting tasks to workers."""
         raise NotImplementedError
 
     def _abandon(self, attempt: Attempt) -> list[MapTask]:
-        """Forget an attempt that may still run. Returns the tasks that wait again."""
+        """Abandon an attempt that may still be running, and return the requeued tasks."""
         raise NotImplementedError
 
     def _choose_nodes(self, task: MapTask) -> list[NodeState]:
@@ -244,7 +251,7 @@ class LoopScheduler:
     def _begin(
         self, id_: AttemptId, task: MapTask, node: NodeState, work: Work, *, is_isolated: bool
     ) -> Attempt:
-        """Order an attempt with the functions of this task."""
+        """Create an attempt with a task's functions, and queue the command that starts it."""
         now_s = self._now_s()
         waits = node.queued >= 0
         slot = 0 if waits else node.free_slot()
@@ -277,7 +284,7 @@ class LoopScheduler:
         self._order(attempt.node, StopAttempt(attempt.id, 1, if_waiting))
 
     def _end(self, attempt: Attempt, kind: str) -> None:
-        """Forget an attempt. ``kind``: for its bar in the timeline; "" if it has not run."""
+        """Remove an attempt. ``kind`` labels its span in the timeline, or is "" if it never ran."""
         node = attempt.node
         now_s = self._now_s()
         del self.attempts[attempt.id], node.attempts[attempt.id]
@@ -289,8 +296,9 @@ class LoopScheduler:
             successor.since_s = now_s
 
     def _judge(self, attempt: Attempt, failed: Failed) -> Failure | None:
-        """Return the failure of an attempt's task, or None if it is to be tried again."""
+        """Apply the retry policy. Return the task's final failure, or None to retry it."""
         node = attempt.node
         if failed.is_local and (failed.suspect is None or failed.suspect.position < 0):
-            node.rest_until_s = self._now_s() + node.refused()  # other tasks would fail there too
+            # Back off from the node, since other tasks would fail there too.
+            node.rest_until_s = self._now_s() + node.refused()
         return self._retries.verdict(attempt, failed)
