@@ -84,10 +84,10 @@ class MissedEntries(NamedTuple):
 def fingers(me: Member, members: Sequence[Member]) -> Iterator[Member]:
     """Yield the members at distances 1, 2, 4 … from ``me`` on the ring."""
     ring = sorted({me, *members}, key=lambda member: (member.identifier, member))
-    place = ring.index(me)
+    position = ring.index(me)
     distance = 1
     while distance < len(ring):
-        yield ring[(place + distance) % len(ring)]
+        yield ring[(position + distance) % len(ring)]
         distance *= 2
 
 

@@ -359,12 +359,14 @@ class History:
         """Index the lines that were added since the file was last read."""
         offset = self._read.get(head, 0)
         while data := read_at(descriptor, CHUNK_BYTES, offset):
-            whole = data.rfind(b"\n") + 1
-            if not whole:
+            complete_bytes = data.rfind(b"\n") + 1
+            if not complete_bytes:
                 if len(data) < CHUNK_BYTES:
-                    break  # another process is about to write the rest
-                whole = len(data)  # no line is this long, so it is damaged
-            for line in data[: whole - 1].split(b"\n"):
+                    # Another process is about to write the rest of this line.
+                    break
+                # No valid line is this long, so skip the corrupt data.
+                complete_bytes = len(data)
+            for line in data[: complete_bytes - 1].split(b"\n"):
                 if line and (key := _key(line)) is not None:
                     self._put(key, head, offset, len(line))
                 offset += len(line) + 1

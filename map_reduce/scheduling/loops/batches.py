@@ -95,8 +95,8 @@ class BatchScheduler(LoopScheduler):
 
         A limit of one worker always applies, since the items must then run in order.
         """
-        most = self._settings.workers_max
-        return most if most is not None and most < max(2, self.slots) else math.inf
+        limit = self._settings.workers_max
+        return limit if limit is not None and limit < max(2, self.slots) else math.inf
 
     def note_event(self, member: Member, event: LoopEvent) -> None:
         assert isinstance(event, BatchEvent)
@@ -218,9 +218,9 @@ class BatchScheduler(LoopScheduler):
         if task.index in self._rest_item_s and not task.attempts_begun:
             # These items were returned unprocessed (rule 3). Split off a part that fits the
             # measured time and size. The rest waits as a new task, which is split in the same way.
-            in_time = (PART_S + self.round_trip_s) / item_s
-            fitting = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
-            self.ledger.divide(task, task.first + math.ceil(min(in_time, fitting)))
+            items_by_time = (PART_S + self.round_trip_s) / item_s
+            items_by_size = PART_BYTES / max(1.0, self._result_bytes.get(task.index, 0.0))
+            self.ledger.divide(task, task.first + math.ceil(min(items_by_time, items_by_size)))
         id_ = AttemptId(
             self._settings.job_id, "map", task.index, task.attempts_begun, 1, task.first
         )

@@ -166,8 +166,8 @@ class LaneScheduler(LoopScheduler):
 
     @property
     def batches_wanted(self) -> int:
-        at_once = self._limits.concurrency or max(1, self.slots)
-        return 2 * at_once + sum(map(self._count_ahead, self._lanes.values()))
+        concurrency = self._limits.concurrency or max(1, self.slots)
+        return 2 * concurrency + sum(map(self._count_ahead, self._lanes.values()))
 
     @property
     def calls(self) -> CallProgress:
@@ -230,8 +230,8 @@ class LaneScheduler(LoopScheduler):
             self._ticked_s = now_s
             self._ticked_calls = calls
             for lane in lanes:
-                lately_per_s = lane.answers_per_s * (1 - weight)
-                lane.answers_per_s = max(lately_per_s, lane.answered / passed_s)
+                decayed_per_s = lane.answers_per_s * (1 - weight)
+                lane.answers_per_s = max(decayed_per_s, lane.answered / passed_s)
                 lane.answered = 0
         # A stream that is waiting for a slot sends no status, but its lease must be renewed too.
         for lane in lanes:
@@ -331,10 +331,10 @@ class LaneScheduler(LoopScheduler):
             feeds.setdefault(lane, []).append(item)
         for lane, items in feeds.items():
             for first in range(0, len(items), FEED_ITEMS_MAX):
-                some = tuple(items[first : first + FEED_ITEMS_MAX])
+                chunk = tuple(items[first : first + FEED_ITEMS_MAX])
                 tokens = None if lane.tokens == self._tokens else self._tokens
                 lane.tokens = self._tokens
-                self._order(lane.attempt.node, FeedLane(lane.attempt.id, some, tokens=tokens))
+                self._order(lane.attempt.node, FeedLane(lane.attempt.id, chunk, tokens=tokens))
         for lane in capacities:
             if not (lane.items or lane.is_idle or self._is_ending):
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), is_idle=True))
@@ -465,7 +465,8 @@ class LaneScheduler(LoopScheduler):
                 self._order(lane.attempt.node, FeedLane(lane.attempt.id, (), recalls=True))
 
     def _on_answers(self, lane: _OpenLane, event: LaneAnswers) -> None:
-        lane.has_begun, lane.takes_items = True, not event.is_closing
+        lane.has_begun = True
+        lane.takes_items = not event.is_closing
         lane.store_s = event.store_s
         lane.answered += len(event.answers)
         self._heard_s = self._now_s()

@@ -459,8 +459,10 @@ class Lender:
             task.wrote = partial(self._send_lines, loop)
         task.made_entry = partial(self._on_entry, loop, id_, journal)
         if journal is not None:
-            answer = partial(self._on_answers, loop, journal)
-            task.supervised = partial(journal.supervising, lambda: id_ not in loop.attempts, answer)
+            on_results = partial(self._on_answers, loop, journal)
+            task.supervised = partial(
+                journal.supervising, lambda: id_ not in loop.attempts, on_results
+            )
         if isinstance(work, LaneWork) and work.has_answers and link is not None:
             task.look_up = partial(self._get_lookups(loop, work.calls).look_up, link)
         task.gave_back = lambda rest: self._add_event(loop, BatchShortened(id_, rest))
@@ -553,10 +555,10 @@ class Lender:
     def _on_answers(self, loop: LentLoop, journal: LaneJournal | None, event: LaneAnswers) -> None:
         answers = [*event.answers]
         kept = []
-        for place, answer in enumerate(answers):
+        for index, answer in enumerate(answers):
             if isinstance(output := answer.outcome, MapOutput) and get_results_block(output):
                 kept.append(f"item-{event.lane.task}-{answer.number}")
-                answers[place] = replace(answer, outcome=_with_name(output, kept[-1]))
+                answers[index] = replace(answer, outcome=_with_name(output, kept[-1]))
         store_s = 0.0 if (journals := loop.journals) is None else journals.store_s
         self._add_event(
             loop, replace(event, answers=tuple(answers), store_s=store_s), kept, journal

@@ -152,7 +152,8 @@ class LoopScheduler:
         Args:
             is_cached: whether it was reported before this loop started, so the node may be gone.
         """
-        rules, self._capacities[member] = self._settings.rules, capacity
+        rules = self._settings.rules
+        self._capacities[member] = capacity
         self.pending_nodes.discard(member)
         slots = min(capacity.slots, rules.workers_per_node or capacity.slots)
         if rules.gpus_per_worker:
