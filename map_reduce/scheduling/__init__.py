@@ -13,7 +13,7 @@ This package runs on nodes, except that a loop's scheduler runs in its script. S
 There is no head node. A job's state, its *ledger*, is stored in records (``dht/records/``), so
 another node can replace a lost master::
 
-    <id>               the job: its splits and its outcome; the record's lease names the master
+    <id>               the job's task boundaries and outcome; the record's lease names the master
     <id>/maps/<n>      shard n of the map tasks: the winning attempts, and where their outputs are
     <id>/finals/<n>    shard n of the tasks whose outputs are the result
 """

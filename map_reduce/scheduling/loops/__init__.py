@@ -16,6 +16,7 @@ These modules run on each node::
     lent_loop.py        holds the state of one loop
     job_listing.py      lists the loop as a job
     journals.py         stores the call results in the cache
+    lookups.py          looks up call results in the cache
 
 ``messages/loops.py`` defines the messages between the two sides.
 """
