@@ -173,6 +173,8 @@ def _list_fields(cls: Any) -> list[str]:
 
 def _stores_attributes(cls: type) -> bool:
     """Whether pickles and keys have the attributes by name, as they do without a ``__reduce__``."""
+    if issubclass(cls, msgspec.Struct):
+        return False
     method = _find_reduce(cls)
     if method is None:
         return True
