@@ -103,9 +103,11 @@ def test_a_script_that_only_loops_imports_nothing_of_masters_rings_and_blocks():
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     loaded = [name.removeprefix("map_reduce.") for name in done.stdout.decode().split()]
-    assert "loops.batches" in loaded
-    unneeded = "ring.", "blocks.", "jobs.master.", "jobs.scheduling.scheduler"
-    assert {name for name in loaded if name.startswith(unneeded)} <= {"jobs.master.changes"}
+    assert "scheduling.loops.batches" in loaded
+    unneeded = "dht.ring.", "dht.blocks.", "scheduling.master.", "scheduling.jobs.scheduler"
+    assert {name for name in loaded if name.startswith(unneeded)} <= {
+        "scheduling.master.change_notifier"
+    }
 
 
 def test_loops_say_that_their_server_was_closed(gate, capfd):

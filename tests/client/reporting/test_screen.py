@@ -194,7 +194,7 @@ def test_show_shortens_widest_cells_to_fit_terminal(terminal):
 
 
 def test_show_uses_80_columns_if_terminal_has_no_size(terminal, monkeypatch):
-    monkeypatch.setattr("shutil.get_terminal_size", lambda: os.terminal_size((0, 0)))
+    monkeypatch.setattr("shutil.get_terminal_size", lambda **_: os.terminal_size((0, 0)))
     with terminal.attached():
         show_items([MANY_COLUMNS], 1)
     assert terminal.lines[-1].startswith("… 7 more columns")
