@@ -1,7 +1,7 @@
-"""Gives saved files the same columns, and those of CSV their header, once all rows are written.
+"""Gives all saved files the same columns, and CSV files a header, once all rows are written.
 
-A task knows only the columns of its own results. A file is replaced, never changed, because it can
-be a hard link.
+This is necessary because a task knows only the columns of its own results. Files are replaced and
+never modified in place, because they can be hard links.
 """
 
 from __future__ import annotations
@@ -37,14 +37,15 @@ def align_parts(
     outlines: Outlines | None = None,
     known: Mapping[Path, FileColumns] | None = None,
 ) -> None:
-    """Replace the files with ones that have all columns, and CSV a header unless that is False.
+    """Rewrite the files so that each has all columns, and add CSV headers unless ``header`` is
+    False.
 
     Args:
         known: the columns of the CSV files that this process has written.
 
     Raises:
-        ConfigError: ``header`` has a wrong number of names.
-        OutputError: the files can have no common columns.
+        ConfigError: ``header`` has the wrong number of names.
+        OutputError: the files' columns cannot be unified.
         OSError: a file cannot be written.
     """
     outlines = outlines or Outlines()
@@ -100,11 +101,13 @@ def _read_columns(path: Path, part: OutputPart, rule: ColumnRule) -> FileColumns
 
 
 def _align_parquet(files: Mapping[Path, OutputPart], rule: ColumnRule, outlines: Outlines) -> None:
-    from pyarrow import parquet  # late: few runs save Parquet
+    # Imported lazily, because few runs save Parquet.
+    from pyarrow import parquet
 
     from map_reduce.writers.parquet import align_schemas
 
-    if rule.has_keys:  # its parts list no columns, so the names in the files count
+    # Parts with keys do not list their columns, so the column names in the files are used.
+    if rule.has_keys:
         align_schemas([*files])
         return
     layouts = {

@@ -1,4 +1,4 @@
-"""Keeps the records that a job has skipped in this process, where they outlive the job."""
+"""Stores a job's skipped records in the script's process, so that they outlive the job."""
 
 from __future__ import annotations
 
@@ -24,26 +24,27 @@ from map_reduce.system.files import delete_file
 from map_reduce.writers.values import json_encoder
 
 IN_MEMORY_BYTES_MAX = 1 << 20
-"""More than this is kept in a temporary file."""
+"""Maximum size of the skipped records in memory. Beyond it, they spill to a temporary file."""
 
 
 class BadRecords:
     """All records and keys that a job has skipped, each as a :class:`SkippedRecord`.
 
-    It has a length, and can be read any number of times, also as the input of a job or pipeline.
-    The records need not fit in memory together.
+    This object supports ``len()``, can be iterated any number of times, and can be the input of a
+    job or pipeline. The records do not have to fit in memory.
     """
 
     def __init__(self, session: Session, tally: Tally, earlier: Sequence[BadRecords] = ()) -> None:
         """Fetch the records. Users get this object from :meth:`JobHandle.bad_records`.
 
         Args:
-            earlier: those of the earlier jobs of the same action, which come first.
+            earlier: the skipped records of the same action's earlier jobs, which are yielded first.
         """
         self._earlier = earlier
         self._count = tally.records_skipped + tally.keys_skipped
-        self._lock = threading.Lock()  # guards the file's position
-        self._file = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES_MAX)  # noqa: SIM115  see below
+        # The lock protects the file's read offset.
+        self._lock = threading.Lock()
+        self._file = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES_MAX)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
         if not self._count:
             return
@@ -90,7 +91,8 @@ class BadRecords:
         def encode_field(value: Any) -> str:
             try:
                 return encode(value)
-            except (TypeError, ValueError, RecursionError):  # such as a list that contains itself
+            except (TypeError, ValueError, RecursionError):
+                # JSON cannot represent some values, such as a list that contains itself.
                 return encode(repr(value))
 
         try:

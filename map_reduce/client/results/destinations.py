@@ -1,4 +1,4 @@
-"""Chooses the destination for the folder or address that a user names."""
+"""Selects the :class:`Destination` implementation for a user's output path or URL."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ def open_destination(
     options: SaveOptions = SaveOptions(),  # noqa: B008  it is immutable
     format: str = "",
 ) -> Destination:
-    """Return the destination that a user names.
+    """Return the destination for an output path or URL.
 
     Args:
-        storage_options: for the file system of fsspec, if ``folder`` is an address.
-        format: that of the files; the default options do not need it.
+        storage_options: options for the fsspec file system, if ``folder`` is a URL.
+        format: the format of the files. It is not needed with the default ``options``.
 
     Raises:
-        OutputError: results cannot be saved there.
+        OutputError: results cannot be saved at this location.
     """
     place = open_place(folder, storage_options, options)
     if options == SaveOptions():
         return place
-    from map_reduce.client.results.file_layout import ArrangingDestination  # late: it imports csv
+    # Imported lazily, because the module imports csv.
+    from map_reduce.client.results.file_layout import ArrangingDestination
 
     return ArrangingDestination(place, format, options)
 
@@ -43,7 +44,7 @@ def open_destination(
 def open_place(
     folder: str | os.PathLike[str], storage_options: Mapping[str, Any] | None, options: SaveOptions
 ) -> SavePlace:
-    """Return the place of a destination, which can be checked before the format is known."""
+    """Return the location that a save writes to. It can be checked before the format is known."""
     name = os.fspath(folder)
     if broken := explain_broken_address(name):
         raise OutputError(broken)
@@ -55,7 +56,8 @@ def open_place(
         raise OutputError(str(error)) from None
     if not is_address(path):
         return _open_local(Path(path), options)
-    from map_reduce.client.results import object_store  # late: few runs need it
+    # Imported lazily, because few runs save to a URL.
+    from map_reduce.client.results import object_store
     from map_reduce.readers.storage import hdfs as storage_hdfs
     from map_reduce.readers.storage import store
 
@@ -72,7 +74,7 @@ def open_place(
 
 
 def locate_folder(folder: str | os.PathLike[str]) -> str:
-    """Return the absolute path or the address of a folder that :func:`open_place` has accepted."""
+    """Return the absolute path or URL of a folder that :func:`open_place` has accepted."""
     name = os.fspath(folder)
     path = local_path(name) if is_address(name) else name
     return path.rstrip("/") if is_address(path) else real_path(path)
@@ -81,6 +83,7 @@ def locate_folder(folder: str | os.PathLike[str]) -> str:
 def _open_local(path: Path, options: SaveOptions) -> SavePlace:
     if not options.single_file:
         return FolderDestination(path, options.mode)
-    from map_reduce.client.results.single_file import LocalFile  # late: few runs need it
+    # Imported lazily, because few runs save a single file.
+    from map_reduce.client.results.single_file import LocalFile
 
     return LocalFile(path, overwrites=options.mode == "overwrite")

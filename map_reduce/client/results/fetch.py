@@ -1,9 +1,10 @@
-"""Fetches the parts of a job's results from its nodes.
+"""Fetches a job's results from its nodes.
 
-Results are read part by part, so that only a few parts are in memory. A reduce task returns a
-series of pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``): inline in the
-job's status if it is small, otherwise in a block. Neighbouring blocks are fetched together, and a
-large one into a file. Unless it is from a node in this process, it is checked against its digest.
+Results are read part by part, so that only a few parts are in memory. The output of a reduce task
+is a series of pickled ([keys], [values]) pairs (see ``execution/shuffle/segments.py``). A small
+output is inlined in the job's status, and a larger one is stored in a block. Consecutive blocks are
+fetched in one batch, and a large block is downloaded to a file. Each block is verified against its
+digest, unless it comes from the embedded node.
 """
 
 from __future__ import annotations
@@ -34,8 +35,11 @@ TOGETHER_BYTES_MAX = 16 << 20
 
 
 def fetch_ahead(parts: Iterable[OutputPart], session: Session) -> Iterator[OutputPart]:
-    """Yield the parts, with the contents of their blocks inline as far as possible. That takes one
-    round trip for many. It raises no error of a block: the reader of that part meets it."""
+    """Yield the parts, with their blocks prefetched and inlined where possible.
+
+    Many blocks are fetched in one round trip. If a block cannot be fetched, no error is raised
+    here; the code that later reads the part gets the error.
+    """
     if session.is_embedded:
         yield from parts
         return
@@ -62,26 +66,27 @@ def _fetch_together(parts: list[OutputPart], session: Session) -> Iterator[Outpu
 def read_part_lists(
     part: OutputPart, session: Session, job_id: str, load_next: LoadNext = unpickle_next
 ) -> Iterator[Lists]:
-    """Yield one task's results, at most some tens of thousands at a time.
+    """Yield one task's results in batches of at most a few tens of thousands.
 
     Raises:
-        UserCodeError: the results do not unpickle in this process.
-        ClusterError: no node that answers has the results.
+        UserCodeError: the results cannot be unpickled in this process.
+        ClusterError: no reachable node has the results.
     """
     with _open_part(part, session) as file:
         yield from read_result_lists(file, job_id, load_next)
 
 
 def fetch_result(ref: BlockRef, path: Path, session: Session) -> Path:
-    """Write a part of a job's results to ``path`` and return it.
+    """Download one part of a job's results to ``path``, and return the path.
 
     Raises:
         JobLostError: the results were released, or have expired.
-        ClusterError: no node that answers has the results.
+        ClusterError: no reachable node has the results.
     """
     try:
         return despite_outage(session, lambda: session.blocks.fetch(ref, path))
     except BlockMissingError:
+        # If the whole job is gone, the status request raises the more helpful JobLostError.
         with contextlib.suppress(ClusterError):
             JobPoller(session, names.job_of(ref.name), None).status()
         raise
@@ -92,13 +97,16 @@ def _open_part(part: OutputPart, session: Session) -> Iterator[BinaryIO]:
     if part.ref is None:
         yield io.BytesIO(part.inline)
         return
-    import tempfile  # late: small results come with the job's end
+    # Imported lazily, because small results are inlined in the job's final status.
+    import tempfile
 
     folder = Path(tempfile.mkdtemp(prefix="map-reduce-results-"))
     try:
         path = fetch_result(part.ref, folder / "part", session)
         with open(path, "rb", opener=DELETABLE) as file:
-            discard_file(path)  # the file outlives its name, so a killed script leaves nothing
+            # The open file stays readable after it is unlinked, so a killed script leaves nothing
+            # behind.
+            discard_file(path)
             with contextlib.suppress(OSError):
                 folder.rmdir()
             yield file
@@ -107,7 +115,7 @@ def _open_part(part: OutputPart, session: Session) -> Iterator[BinaryIO]:
 
 
 def read_part_pairs(part: OutputPart, session: Session, job_id: str) -> Iterator[ResultPairs]:
-    """Yield one task's results in batches of pairs. Raises as :func:`read_part_lists`."""
+    """Yield one task's results in batches of pairs. See :func:`read_part_lists` for the errors."""
     for keys, values in read_part_lists(part, session, job_id):
         yield list(zip(keys, values, strict=True))
 
@@ -115,14 +123,14 @@ def read_part_pairs(part: OutputPart, session: Session, job_id: str) -> Iterator
 def open_parts(
     parts: Iterable[OutputPart], session: Session
 ) -> Generator[tuple[BinaryIO, int], None, None]:
-    """Yield each part's file, which is open until the next one, and its number of results."""
+    """Yield each part's open file and result count. The file is closed when iteration continues."""
     for part in parts:
         with _open_part(part, session) as file:
             yield file, part.records
 
 
 def saved_format(status: JobStatus) -> str:
-    """Return the format in which an ended job's tasks have written its results; "" for pairs."""
+    """Return the format in which a finished job's tasks wrote its results, or "" for pairs."""
     if not status.parts:
         return ""
     first = status.parts[0]

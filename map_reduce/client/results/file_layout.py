@@ -1,8 +1,8 @@
-"""Turns the files of a run into those that ``mode``, ``partition_by`` and ``single_file`` ask for.
+"""Arranges a run's output files according to ``mode``, ``partition_by`` and ``single_file``.
 
-The files wait under scratch names until all are complete. Then they are joined, or made to fit the
-earlier files, and get numbers that no earlier file has. So the destination never writes over a
-file: it publishes the new ones, and then deletes those that they replace (``publishing.py``).
+The files have temporary names until all of them are complete. They are then merged, or adapted to
+the existing files, and get part numbers that are not in use. So the destination never overwrites a
+file: it publishes the new files, and then deletes the replaced ones (``publishing.py``).
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ from map_reduce.writers.file_limits import FileLimits
 from map_reduce.writers.formats import can_join_exactly, file_ending, look_up_format
 
 PARTS_MAX = 100_000
-"""Readers sort files by name, so the name of a further part would come too early."""
+"""Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
 
 WaitingFiles = list[tuple[str, Path]]
-"""The partition folder of each file, such as ``year=2026/`` or "", and where the file is now."""
+"""The partition folder (such as ``year=2026/`` or "") and temporary path of each unpublished file.
+"""
 
 
 class ArrangingDestination:
-    """A :class:`Destination` for files of this format, which it arranges in a place."""
+    """A :class:`Destination` that merges, adapts and numbers files before it publishes them."""
 
     def __init__(self, place: SavePlace, format: str, options: SaveOptions) -> None:
         self._place = place
@@ -44,21 +45,22 @@ class ArrangingDestination:
         self._paths: dict[str, Path] = {}
         self._outlines = Outlines()
         self._has_header = False
-        self._divided: dict[Path, tuple[int, int]] = {}  # split and rows, if tasks were divided
+        # The split number and row count of each file. This is only filled in if tasks were divided.
+        self._divided: dict[Path, tuple[int, int]] = {}
         self._limits = options.limits
 
     @classmethod
     def for_divided_tasks(
         cls, destination: Destination, format: str, limits: FileLimits
     ) -> ArrangingDestination:
-        """Return a destination that joins small files, within the limits that tasks have kept."""
+        """Return a destination that merges small files, within the tasks' own file size limits."""
         if not isinstance(destination, ArrangingDestination):
             destination = cls(cast("SavePlace", destination), format, SaveOptions())
         destination._limits = limits
         return destination
 
     def note_part(self, name: str, part: OutputPart) -> None:
-        """Note the split and the rows of a file. Call it for all files, or for none."""
+        """Record a file's split and row count. Call this either for all files or for none."""
         assert part.span is not None
         self._divided[self._paths[name]] = part.span.split, part.records
 
@@ -93,7 +95,9 @@ class ArrangingDestination:
 
     def publish(self) -> list[Any]:
         if self._options.mode != "error" and not self._options.single_file:
-            self._place.lock()  # the numbers and the columns depend on the earlier files
+            # The part numbers and columns depend on the existing files, which must not change
+            # meanwhile.
+            self._place.lock()
             self._check_endings()
         try:
             files, replaced = self._arrange()
@@ -107,7 +111,7 @@ class ArrangingDestination:
         return self._place.publish(replaced)
 
     def _arrange(self) -> tuple[WaitingFiles, Sequence[str]]:
-        """Return the files to publish, and the earlier ones to delete."""
+        """Return the files to publish, and the names of the existing files to delete."""
         if self._options.single_file:
             return [("", self._join_all())], ()
         if self._divided:
@@ -128,7 +132,7 @@ class ArrangingDestination:
         is_parquet = look_up_format(self._format).kind == "parquet"
         for number, (folder, path) in enumerate(self._files):
             split, rows = self._divided.get(path, (number, 0))
-            # The values 1 and "1" have the same folder, and each file notes which one it has.
+            # The values 1 and "1" share a partition folder, so each file records its value's type.
             types = file_merging.read_partition_types(path) if folder and is_parquet else ()
             staged = self._outlines.get(path)
             size_bytes = path.stat().st_size if staged is None else staged.file.size_bytes
@@ -143,7 +147,8 @@ class ArrangingDestination:
         return joined
 
     def _join(self, paths: list[Path]) -> list[Path]:
-        """Return the files that replace these: one, unless it turns out to be too large."""
+        """Merge the files and return the merged file, or the originals if it exceeds the size
+        limit."""
         if len(paths) == 1:
             return paths
         for path in paths:
@@ -164,23 +169,26 @@ class ArrangingDestination:
         for name in place.earlier:
             if self._has_rows(model := place.fetch(name)):
                 return self._fit(files, name, model)
-        if not file_merging.is_empty(model, format):  # it has one row, which can be a header
+        # The file has a single row, which could be either a header or data.
+        if not file_merging.is_empty(model, format):
             try:
                 return self._fit(files, name, model)
             except OutputError:
                 rows = (place.fetch(name) for name in place.earlier)
                 if not all(file_merging.has_names_of(path, files[0][1], format) for path in rows):
                     raise
-        return files, place.earlier  # runs without results have no columns that count
+        # The earlier runs had no results, so their files and columns can be replaced.
+        return files, place.earlier
 
     def _has_rows(self, path: Path) -> bool:
-        has_header = self._has_header and path not in self._outlines  # that is only the first row
+        # A staged file's outline contains only the file's first row, which must not be skipped.
+        has_header = self._has_header and path not in self._outlines
         return not file_merging.is_empty(path, self._format, has_header=has_header)
 
     def _fit(
         self, files: WaitingFiles, name: str, model: Path
     ) -> tuple[WaitingFiles, Sequence[str]]:
-        """Make the files fit the earlier one that has this name."""
+        """Adapt the new files to the columns of ``model``, a copy of the existing file ``name``."""
         format = self._format
         if (old := _partitions_of(name)) != (new := _partitions_of(files[0][0])):
             raise OutputError(f"its files have partition_by={old}, not {new}")
@@ -196,8 +204,11 @@ class ArrangingDestination:
     def _append_parquet(
         self, files: WaitingFiles, model: Path
     ) -> tuple[WaitingFiles, Sequence[str]]:
-        """Readers expect equal types in all files. So if the new values need a wider type, such as
-        more digits, the earlier files are written again."""
+        """Give the new Parquet files the same schema as the existing files.
+
+        Readers expect the same types in all files. So if the new values need a wider type, such as
+        a decimal with more digits, the existing files are rewritten.
+        """
         paths = [path for _, path in files]
         place = self._place
 
@@ -213,7 +224,11 @@ class ArrangingDestination:
         return files, replaced
 
     def _name(self, files: WaitingFiles, replaced: Sequence[str]) -> list[str]:
-        """Number the files of each folder after the earlier ones, or else before replaced ones."""
+        """Return the final names of the files.
+
+        In each folder, part numbers continue after the highest existing number. If the existing
+        files are being replaced and enough lower numbers are free, they start at 0 instead.
+        """
         taken: defaultdict[str, list[int]] = defaultdict(list)
         for match in filter(None, map(PART.fullmatch, self._place.list_taken())):
             taken[match["folder"]].append(int(match["number"]))

@@ -1,7 +1,8 @@
-"""Joins complete files into one, and makes new files fit those of an earlier save.
+"""Merges complete files, and adapts new files to the columns of an earlier save.
 
-All functions raise OSError. They replace a file and never change it, since it can be a hard link.
-They call ``fetch`` with its path first, since it can be only an outline (``staged_files.py``).
+All functions can raise OSError. They replace a file instead of modifying it, because it can be a
+hard link. Before that, they call ``fetch`` with the file's path, because the local file might be
+only an outline of a staged file (see ``staged_files.py``).
 """
 
 from __future__ import annotations
@@ -36,14 +37,15 @@ def join_files(
     has_header: bool,
     on_read: Callable[[Path], object] = bool,
 ) -> None:
-    """Write the rows of files with equal columns into one.
+    """Concatenate files that have the same columns into the file ``joined``.
 
-    Text is compressed anew, as one stream. Some programs stop at the end of the first stream. And
-    the cache knows a file by its bytes, so these must not show how tasks were divided.
+    Text is recompressed as a single stream, for two reasons. Some programs stop reading at the end
+    of the first stream. Also, the cache identifies a file by its bytes, so they must not depend on
+    how tasks were divided.
 
     Args:
         splits: the files of each split.
-        on_read: gets each file of text that is no longer needed.
+        on_read: called with each text file once it is no longer needed.
     """
     if look_up_format(format).kind == "parquet":
         parquet_files.join_parquet([*chain.from_iterable(splits)], joined)
@@ -51,7 +53,8 @@ def join_files(
     packing = split_format(format)[1]
 
     def read_pieces(paths: Sequence[Path]) -> Iterator[bytes]:
-        """Cut the text as if it were in one file: the output of isal depends on these cuts."""
+        """Yield fixed-size chunks across file boundaries, since isal's output depends on
+        chunking."""
         piece = b""
         for path in paths:
             with open(path, "rb") as file:
@@ -74,7 +77,7 @@ def join_files(
 
 
 def is_empty(path: Path, format: str, *, has_header: bool = False) -> bool:
-    """Whether a file has no rows besides its header."""
+    """Return whether a file has no rows other than its header."""
     if look_up_format(format).kind == "parquet":
         from pyarrow import parquet
 
@@ -94,7 +97,7 @@ def fit_csv(
     *,
     has_header: bool,
 ) -> None:
-    """Give files with equal columns the model's order. Raises OutputError if it has others."""
+    """Reorder the CSV files' columns to match ``model``. Raises OutputError if they differ."""
     packing = split_format(format)[1]
     old, new = (_first_row(path, packing) for path in (model, paths[0]))
     if not has_header:
@@ -104,15 +107,17 @@ def fit_csv(
         return
     _check_same_names(old, new)
     if old != new:
-        raw = f"csv-raw.{packing}".rstrip(".")  # the names are as they were written
-        written = FileColumns([columns_of_names(new)], [0, 1 << 62])  # all rows
+        # The raw format leaves the column names exactly as they were written.
+        raw = f"csv-raw.{packing}".rstrip(".")
+        # The huge row count makes this one layout apply to all rows.
+        written = FileColumns([columns_of_names(new)], [0, 1 << 62])
         for path in paths:
             fetch(path)
             rewrite_csv(path, raw, written, columns_of_names(old), old, has_header=True)
 
 
 def has_names_of(path: Path, other: Path, format: str) -> bool:
-    """Whether a CSV file is empty, or begins like the other one but for added or missing names."""
+    """Return whether a CSV file is empty, or its header is a subset or superset of ``other``'s."""
     if is_empty(path, format):
         return True
     own, names = ({*_first_row(file, split_format(format)[1])} for file in (path, other))
@@ -130,12 +135,17 @@ def common_schema(
     earlier: Callable[[], Iterable[Path]],
     fetch: Callable[[Path], None],
 ) -> tuple[Any, bool]:
-    """Return the model's columns with types that also hold the values of these Parquet files, and
-    whether these differ from the model's. Raises OutputError if there are none. Wider own types are
-    no difference, since they are not worth writing the earlier files again.
+    """Return a schema for both ``model`` and the new Parquet files, and whether it is wider.
+
+    The schema has the columns of ``model``, with types that can also hold the new values. A wider
+    *own type* (see ``writers/type_metadata.py``) does not make the schema wider, because it does
+    not justify rewriting the existing files.
 
     Args:
-        earlier: returns the files that have the model's types.
+        earlier: returns the existing files, which have the same types as ``model``.
+
+    Raises:
+        OutputError: there is no such schema.
     """
     import pyarrow as pa
 
@@ -153,7 +163,8 @@ def common_schema(
             return common
         is_alike = can_become(other.type, field.type) or pa.types.is_null(field.type)
         if is_alike or common is None:
-            with suppress(*CONVERSION_ERRORS):  # the earlier files can stay if the values fit
+            # If the new values fit the existing type, the existing files need not be rewritten.
+            with suppress(*CONVERSION_ERRORS):
                 for column in (table[field.name] for table in tables(paths)):
                     if not (is_alike or column.null_count == len(column)):
                         break
@@ -169,7 +180,8 @@ def common_schema(
             raise mismatch from error
         has_floats = any(pa.types.is_floating(one.type) for one in (field, other))
         if has_floats and pa.types.is_decimal256(common.type):
-            raise mismatch  # it has more digits than other programs can read
+            # Other programs cannot read decimals with this many digits.
+            raise mismatch
         return common
 
     old, new = (parquet_files.read_schema(file).remove_metadata() for file in (model, paths[0]))
@@ -179,8 +191,10 @@ def common_schema(
 
 
 def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> None:
-    """Raise OutputError if these Parquet files give a column of ``partition_by`` another type than
-    the earlier ones. Of those, it takes only as many as it needs."""
+    """Raise OutputError if a ``partition_by`` column has different types in new and existing files.
+
+    ``earlier`` is consumed only until all of the new types have been found in it.
+    """
     missing = {pair for path in paths for pair in read_partition_types(path)}
     old: dict[str, str] = {}
     for path in earlier:
@@ -195,7 +209,7 @@ def check_partition_types(paths: Iterable[Path], earlier: Iterable[Path]) -> Non
 
 
 def read_partition_types(path: Path) -> set[tuple[str, str]]:
-    """Return the names and types of the values of a file's folders. Only ``save`` notes them."""
+    """Return the names and types of a file's partition values, which only ``save`` records."""
     from pyarrow import parquet
 
     noted = json.loads((parquet.read_schema(path).metadata or {}).get(TYPES_KEY, b"[]"))
@@ -209,7 +223,8 @@ def _type_error(name: str, old: object, new: object) -> OutputError:
 
 
 def fit_parquet(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:
-    """Give the files these columns. Raises OutputError if a value would change or be lost."""
+    """Cast the Parquet files to ``schema``. Raises OutputError if a value would change or be
+    lost."""
     from pyarrow import parquet
 
     for path in paths:

@@ -1,4 +1,4 @@
-"""Publishes files of results in a local folder."""
+"""Publishes result files in a local folder."""
 
 from __future__ import annotations
 
@@ -40,7 +40,11 @@ log = logging.getLogger(__name__)
 
 
 class DiskManifest:
-    """A :class:`Manifest` with a file lock, which ends with its process. Each list is a line."""
+    """A :class:`Manifest` on disk, protected by a file lock that is released when the process
+    exits.
+
+    Each write appends the new list of file names as one line.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -49,7 +53,7 @@ class DiskManifest:
         self._file = open(self._path, "a+b", opener=DELETABLE)  # noqa: SIM115
         try:
             lock_file(self._file.fileno())
-            # The save before this one can have deleted the file since it was opened.
+            # The previous save might have deleted the file since we opened it.
             is_held = os.path.samestat(os.fstat(self._file.fileno()), self._path.stat())
         except (BlockingIOError, FileNotFoundError):
             is_held = False
@@ -65,7 +69,8 @@ class DiskManifest:
         return parse_manifest(self._file.read())
 
     def write(self, names: Collection[str]) -> None:
-        self._file.write(f"\n{json.dumps([*names])}".encode())  # the last line can be incomplete
+        # Start with a newline, because an interrupted write can leave the last line incomplete.
+        self._file.write(f"\n{json.dumps([*names])}".encode())
         self._file.flush()
 
     def delete(self) -> None:
@@ -76,24 +81,30 @@ class DiskManifest:
 
 
 class FolderDestination(SavePlace):
-    """A folder of this machine; it is made if missing."""
+    """A destination folder on the local machine, which is created if it does not exist."""
 
     def __init__(self, path: Path, mode: str = "error") -> None:
         self._shown = path
         self._path = Path(long_folder(path))
         super().__init__(DiskManifest(self._path / MANIFEST), mode)
-        self._access: dict[str, object] = {}  # what a new file gets in the place of each name
+        # For each file name, the owner and permissions that a newly created file gets there.
+        self._access: dict[str, object] = {}
 
     def __str__(self) -> str:
         return str(self._shown)
 
     def check(self) -> None:
-        """Check what the folder has, after deleting the files of an interrupted save. If it is
-        missing, only check that it can be made, since the run can still be refused."""
+        """Delete the leftovers of an interrupted save, and validate the folder's contents.
+
+        If the folder does not exist, only check that it can be created, because the run might still
+        be rejected.
+        """
         if self._path.is_file():
             raise is_file_error(self)
         with self._translating_errors():
-            if ".." in self._path.parts:  # after a missing folder, it can lead to one that exists
+            # With ".." after a missing folder, the path can resolve to a folder that already
+            # exists.
+            if ".." in self._path.parts:
                 self._path.mkdir(parents=True, exist_ok=True)
             if missing := list_missing_folders(self._path):
                 trial = missing[-1].parent / f".trial-{os.urandom(8).hex()}"
@@ -102,12 +113,14 @@ class FolderDestination(SavePlace):
                 return
             names = os.listdir(self._path)
             hidden = [*filter(_is_unfinished_part, names)]
-            if hidden and self._mode == "error" and MANIFEST not in names:  # of an early release
+            # Unfinished parts without a manifest were left by an interrupted save of an early
+            # release.
+            if hidden and self._mode == "error" and MANIFEST not in names:
                 self._delete([*filter(PART.fullmatch, names), *hidden])
         super().check()
 
     def fetch(self, name: str) -> Path:
-        """Return a hidden link to an earlier file, or else a copy."""
+        """Return a hidden hard link to an existing file, or a copy if linking fails."""
         path = self.scratch()
         delete_file(path)
         try:
@@ -117,7 +130,7 @@ class FolderDestination(SavePlace):
         return path
 
     def new(self, name: str) -> Path:
-        """Create a hidden file that will get this name, and return its path."""
+        """Create a hidden file that will be published as ``name``, and return its path."""
         path = self._unfinished(name)
         with self._translating_errors():
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -137,8 +150,10 @@ class FolderDestination(SavePlace):
     def complete(
         self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
     ) -> None:
-        """Fetch the file if it is staged. If it was made in a folder that gives other permissions,
-        replace it with a copy."""
+        """Fetch the file if it is staged, and give it the destination's usual permissions.
+
+        A file that was created in a folder with different permissions is replaced with a copy.
+        """
         path = self._unfinished(name)
         if staged is not None:
             staged.fetch(path)
@@ -147,7 +162,8 @@ class FolderDestination(SavePlace):
 
     def _open(self) -> Path:
         self._path.mkdir(parents=True, exist_ok=True)
-        self.lock()  # all saves give their hidden files the same names
+        # Lock the folder now, because all saves use the same names for their hidden files.
+        self.lock()
         return self._path
 
     def _list(self) -> Collection[str]:
@@ -161,7 +177,8 @@ class FolderDestination(SavePlace):
         save_markers.mark(
             self._path, self._written.values(), map(self._path.joinpath, self.earlier)
         )
-        if replaced:  # after a power cut, these may be the only copies
+        # Flush the new files to disk, because after a power failure they might be the only copies.
+        if replaced:
             for path in self._written.values():
                 sync_path(path)
 
@@ -170,7 +187,7 @@ class FolderDestination(SavePlace):
             replace_file(path, self._path / name)
 
     def _finish(self, replaced: Sequence[str]) -> list[Path]:
-        """Rename the parts to the numbers that are free again. Each step keeps their order."""
+        """Renumber the parts from 0 if files were replaced. Each rename preserves their order."""
         if not replaced:
             return [self._shown / name for name in self._written]
         counts: Counter[str] = Counter()
@@ -188,11 +205,12 @@ class FolderDestination(SavePlace):
         return path.with_name(f".{path.name}.unfinished")
 
     def _delete(self, names: Iterable[str]) -> None:
-        """Delete files, and the partition folders that become empty."""
+        """Delete the files, and any partition folders that become empty."""
         for name in names:
             delete_file(self._path / name)
             for folder in Path(name).parents[:-1]:
-                with contextlib.suppress(OSError):  # it has other files
+                # This fails if the folder still contains other files.
+                with contextlib.suppress(OSError):
                     (self._path / folder).rmdir()
 
     def _describe(self, error: Exception) -> str:
@@ -200,7 +218,7 @@ class FolderDestination(SavePlace):
 
 
 def replace_with_copy(path: Path) -> None:
-    """Replace a file with a copy, which has the owner and the permissions of any new file there."""
+    """Replace a file with a copy, which gets the folder's default owner and permissions."""
     copy = path.with_name(f".{path.name}.copy.unfinished")
     try:
         shutil.copyfile(path, copy)
@@ -210,9 +228,11 @@ def replace_with_copy(path: Path) -> None:
 
 
 def _list_partitioned(folder: str | Path) -> list[str]:
-    """Return the names in a folder. A folder such as ``year=2026`` stands for its contents, and the
-    name of any other folder ends with a slash. Staging folders and system files are skipped.
-    Raises OSError."""
+    """List a folder, descending into partition folders such as ``year=2026``.
+
+    Any other subfolder is listed with a trailing slash. Staging folders and system files are
+    skipped. Raises OSError.
+    """
     names = []
     with os.scandir(folder) as entries:
         for entry in entries:
@@ -221,7 +241,8 @@ def _list_partitioned(folder: str | Path) -> list[str]:
             elif entry.is_dir():
                 if not STAGING.fullmatch(entry.name):
                     names.append(f"{entry.name}/")
-            # While a save writes "_a.csv", its name begins with "._" too.
+            # The unfinished file for "_a.csv" starts with "._", like a system file, but must be
+            # listed.
             elif is_unfinished(entry.name) or not is_system_file(entry.name):
                 names.append(entry.name)
     return names

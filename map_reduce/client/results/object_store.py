@@ -1,4 +1,4 @@
-"""Publishes files of results in a store such as S3."""
+"""Publishes result files in a remote store such as S3."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _PARTITIONS = re.compile(r"^([^/=]*=[^/]*/)*")
 
 
 class StoreDestination(SavePlace):
-    """A place in a store. Uploaded files can be seen there only after they are published."""
+    """A destination folder in a remote store. Uploads are invisible until they are published."""
 
     _manifest: StoreManifest
 
@@ -53,9 +53,12 @@ class StoreDestination(SavePlace):
         self._address = address
         self._path = self._store.path.rstrip("/")
         self._is_s3 = isinstance(self._store, S3Store)
-        self._stamps: dict[str, str] = {}  # of the last listing; in S3 they are ETags
-        self._marked: dict[str, str] = {}  # the stamps of the earlier files that were checked
-        self._uploads: dict[str, Future[uploads.PendingFile]] = {}  # until they are committed
+        # The version stamp of each file in the latest listing. In S3, the stamps are ETags.
+        self._stamps: dict[str, str] = {}
+        # The version stamps of the existing files whose save markers have been verified.
+        self._marked: dict[str, str] = {}
+        # The uploads that have not been committed yet, by file name.
+        self._uploads: dict[str, Future[uploads.PendingFile]] = {}
         self._stopped = threading.Event()
 
     def __str__(self) -> str:
@@ -71,12 +74,14 @@ class StoreDestination(SavePlace):
                         upload.result().discard()
 
     def list_taken(self) -> list[str]:
-        """Add the names that a save which was taken for dead can still write or delete. The files
-        of a first save are always numbered from 0."""
+        """Return the existing file names, plus any that a save presumed dead might still modify.
+
+        The files of a first save are always numbered from 0, so an empty folder has no taken names.
+        """
         return self.earlier and [*self.earlier, *contested.get(self._store.address, ())]
 
     def fetch(self, name: str) -> Path:
-        """Download an earlier file, and return its path."""
+        """Download an existing file, and return its local path."""
         path = self.scratch()
         with self._translating_errors():
             remote.open_store(f"{self._address}/{name}", self._store.storage).download(str(path))
@@ -91,7 +96,7 @@ class StoreDestination(SavePlace):
     def complete(
         self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
     ) -> None:
-        """Begin to upload the file."""
+        """Start uploading the file in the background."""
         self._uploads[name] = self._threads.submit(
             self._store.repeat, partial(self._upload, name, staged)
         )
@@ -104,7 +109,8 @@ class StoreDestination(SavePlace):
     def _prepare(self, replaced: Sequence[str]) -> None:
         for upload in self._uploads.values():
             upload.result()
-        if replaced and self._is_s3:  # S3 checks the right, even if there is no such file
+        # Test for the delete permission. S3 checks it even if the file does not exist.
+        if replaced and self._is_s3:
             with self._translating_errors("cannot delete files in {}, so none were replaced"):
                 self._store.call("rm_file", self._key(HEARTBEAT))
 
@@ -133,7 +139,9 @@ class StoreDestination(SavePlace):
         )
 
     def _read_note(self) -> dict[str, str]:
-        if "/" in self._path:  # nothing is beside a bucket
+        # The marker file is stored next to the folder, which is impossible for the root of a
+        # bucket.
+        if "/" in self._path:
             with contextlib.suppress(FileNotFoundError, PermissionError, ValueError):
                 return dict(
                     json.loads(self._store.call("cat_file", save_markers.note_of(self._path)))
@@ -141,7 +149,7 @@ class StoreDestination(SavePlace):
         return {}
 
     def _write_note(self) -> None:
-        """Note the stamps of the committed files, and keep those of the earlier ones."""
+        """Write the marker file, with the stamps of the new files and of marked existing files."""
         try:
             noted = self._read_note() if self.earlier else {}
             stamps = {
@@ -153,14 +161,15 @@ class StoreDestination(SavePlace):
                 self._store.call(
                     "pipe_file", save_markers.note_of(self._path), json.dumps(stamps).encode()
                 )
-        except Exception as error:  # noqa: BLE001  the results are good without it
+        except Exception as error:  # noqa: BLE001
+            # The results are valid without the marker file.
             log.info("no later save can overwrite %s: %s", self, self._describe(error))
 
     def _key(self, name: str) -> str:
         return f"{self._path}/{name}"
 
     def _upload(self, name: str, staged: ReachableFile | None) -> uploads.PendingFile:
-        """Upload an entire file, or else move it inside the store, but do not commit it."""
+        """Upload a file, or move its staged copy within the store, without committing it."""
         options = {"Metadata": save_markers.METADATA} if self._is_s3 else {}
         path = self._written[name]
         key = self._key(name)
@@ -184,13 +193,15 @@ class StoreDestination(SavePlace):
         self._manifest.check_held()
         file = self._uploads[name].result()
         if self._is_s3 and getattr(file, "loc", None) == 0:
-            # s3fs commits an empty file with a plain write, which a save that takes over cannot
-            # abort. So it needs a condition, or it could empty a file of that save.
+            # s3fs commits an empty file with a plain write, which a save that takes over the folder
+            # cannot abort. The write must be conditional, or it could truncate one of that save's
+            # files.
             self._store.repeat(file.discard)
             create = partial(
                 self._store.call, "touch", self._key(name), Metadata=save_markers.METADATA
             )
-            with contextlib.suppress(FileExistsError):  # the manifest tells if this save counts
+            # If the file exists, the manifest still determines whether this save succeeds.
+            with contextlib.suppress(FileExistsError):
                 conditional_writes.send_if(create, IfNoneMatch="*")
         else:
             self._store.repeat(file.commit)
@@ -201,21 +212,24 @@ class StoreDestination(SavePlace):
             raise OutputError(f"saving in {self} was interrupted")
 
     def _list(self) -> dict[str, str]:
-        """Return the files that are there, each with a text that changes if it is written."""
+        """Return the existing files, each with a version stamp that changes on every write."""
         files = self._list_all()
         self._stamps = {name: files[name] for name in files if not is_unfinished(name)}
         return self._stamps
 
     def _list_all(self, folder: str = "") -> dict[str, str]:
-        """Return the stamps by name, also in partition folders, and of unfinished files. System
-        files are skipped."""
+        """Return the version stamps of all files by name, except for system files.
+
+        Unfinished files and the contents of partition folders are included.
+        """
         path = f"{self._path}/{folder}".rstrip("/")
         try:
             entries = self._store.call("ls", path or "/", detail=True)
         except FileNotFoundError as error:
             if error.__cause__ is None:
                 return {}
-            raise  # the bucket does not exist
+            # An error with a cause means that the bucket itself does not exist.
+            raise
         if any(info["name"] == self._path and info["type"] == "file" for info in entries):
             raise is_file_error(self)
         # An object store can list all partitions in one pass. HDFS needs a request for each.
@@ -230,11 +244,13 @@ class StoreDestination(SavePlace):
         for info in entries:
             key = info["name"].removeprefix(f"{self._path}/").rstrip("/")
             is_folder = info["type"] == "directory" or info["name"].endswith("/")
-            # A folder that is not a partition is reported in place of its contents.
+            # A folder that is not a partition is listed as one entry, without its contents.
             below = _PARTITIONS.sub("", key)
             own_name, slash, _ = below.partition("/")
             name = key.removesuffix(below) + own_name
-            if name == folder or STAGING.fullmatch(name):  # an object can mark the folder itself
+            # Skip staging folders, and any placeholder object that represents the listed folder
+            # itself.
+            if name == folder or STAGING.fullmatch(name):
                 continue
             if is_folder and "=" in own_name:
                 if not is_recursive:
@@ -248,7 +264,8 @@ class StoreDestination(SavePlace):
         return stamps
 
     def _delete(self, names: Iterable[str]) -> None:
-        # If this save is taken for dead, a newer file can have the name when the request arrives.
+        # Delete only the listed versions. If this save is presumed dead, a newer file might have
+        # the same name by the time the store receives the request.
         versions = {self._key(name): self._stamps[name] for name in names}
         conditional_writes.delete(self._store, [*versions], self._manifest.check_held, versions)
 
@@ -257,7 +274,7 @@ class StoreDestination(SavePlace):
 
 
 class StoreFile(StoreDestination):
-    """An object in a store. It appears, or replaces the earlier one, with a single request."""
+    """A single-file destination in a remote store, which one request creates or replaces."""
 
     def __init__(self, address: str, options: str, *, overwrites: bool) -> None:
         super().__init__(address, options)
@@ -269,12 +286,13 @@ class StoreFile(StoreDestination):
             )
 
     def check(self) -> None:
-        """Check that the object is missing, or can be replaced."""
+        """Check that the object does not exist, or that it can be replaced."""
         with self._translating_errors():
             try:
                 info = self._store.call("info", self._path)
             except FileNotFoundError:
-                self._list_all()  # it fails if the bucket is missing
+                # The listing raises an error if the bucket does not exist.
+                self._list_all()
                 return
             if info["type"] != "file":
                 raise is_folder_error(self)
@@ -284,7 +302,8 @@ class StoreFile(StoreDestination):
         """Commit the upload."""
 
         def commit(mode: str = "wb") -> None:
-            file.mode = mode  # for "xb", s3fs adds the condition that the object is missing
+            # With mode "xb", s3fs makes the write conditional on the object not existing.
+            file.mode = mode
             self._store.repeat(file.commit)
 
         with self._translating_errors():

@@ -1,17 +1,17 @@
-"""Publishes files of results, on disks and in stores: either all of them count, or none.
+"""Publishes result files atomically, on disks and in remote stores.
 
-While files are written they have no names, or hidden ones. The manifest ``.saving`` is the lock of
-their folder, and always lists the files that must go if the save ends at that moment:
+While files are being written, they are invisible or have hidden names. The manifest file
+``.saving`` locks their folder, and always lists the files to delete if the save stops right then:
 
-    step                                              the manifest lists     the rows that count
-    lock, repair, and find the earlier files          nothing                the earlier ones
-    give the new files names that are free            the new files          the earlier ones
-    delete the files that they replace                the replaced files     the new ones
-    unlock, by deleting the manifest                  nothing                the new ones
+    step                                              the manifest lists     the valid rows
+    lock, repair, and list the existing files         nothing                the old rows
+    give the new files unused names                   the new files          the old rows
+    delete the files that they replace                the replaced files     the new rows
+    unlock, by deleting the manifest                  nothing                the new rows
 
-So one write of the manifest decides a save. To repair a folder is to delete the listed files. A
-save does that when it ends, and the next one does it for a save that was killed. Only files with
-the mark of a save (``save_markers.py``) are replaced.
+So a single write to the manifest commits a save. *Repairing* a folder means deleting the listed
+files. Every save repairs the folder when it finishes, and the next save does so for one that was
+killed. Only files that have a save marker (``save_markers.py``) are ever replaced.
 """
 
 from __future__ import annotations
@@ -35,74 +35,77 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 WAIT_S_MAX = 600.0
-"""How long an append waits for other saves into its folder."""
+"""Maximum time that an append waits for other saves to release the folder."""
 
 PART = re.compile(
     r"(?P<folder>([^/=]+=[^/]*/)*)part-(?P<number>\d{5,})"
     rf"(?P<ending>\.({'|'.join(row.suffix for row in FORMATS.values())})"
     rf"(\.({'|'.join(COMPRESSIONS)}))?)"
 )
-"""The names of the files of a save, below its folder. Other programs use such names too."""
+"""Matches the relative path of a saved part file. Other programs use such names too."""
 
 UNMARKED = (
     "it lacks the mark that save leaves: a version before 0.4.0 or another program wrote it, or it "
     "was changed or copied since then"
 )
-"""Why a file is not replaced."""
+"""Explanation, for error messages, of why a file without a save marker is not replaced."""
 
 
 class Destination(Protocol):
-    """A place for files; ``str`` gives its name for people. The end of its ``with`` block deletes
-    files that were not published.
+    """A target for result files. ``str()`` returns its display name.
 
-    Its methods raise OutputError.
+    Leaving its ``with`` block deletes any unpublished files. All methods can raise OutputError.
     """
 
     def check(self) -> None:
-        """Check that files can be saved there; delete files of an interrupted save."""
+        """Check that files can be saved here, and delete the leftovers of an interrupted save."""
 
     def __enter__(self) -> Destination: ...
 
     def __exit__(self, *error: object) -> None: ...
 
     def new(self, name: str) -> Path:
-        """Return the path to write the file that will have this name."""
+        """Return the path at which to write the file that will be published as ``name``."""
 
     def complete(
         self, name: str, *, has_header: bool = False, staged: ReachableFile | None = None
     ) -> None:
-        """Note that this file is complete, and whether its first row has the names of columns.
+        """Mark a file as complete, and record whether its first row is a header.
 
-        If it is ``staged``, only its outline was written at its path.
+        If ``staged`` is given, the local path contains only an outline of the staged file.
         """
 
     def publish(self) -> list[Any]:
-        """Give all files their names, and return their paths or addresses, in order."""
+        """Give all files their final names, and return their paths or URLs in order."""
 
 
 class Manifest(Protocol):
-    """The manifest of a folder. Only the save that has acquired it calls the other methods."""
+    """A folder's lock and list of files to delete. Acquire it before calling any other method."""
 
     def acquire(self) -> bool:
-        """Create it, or take it over from a dead save. Return False if another save holds it."""
+        """Create the manifest, or take it over from a dead save.
+
+        Returns False if another save holds it.
+        """
 
     def read(self) -> Collection[str]:
-        """Return the files that must go."""
+        """Return the names of the files that must be deleted."""
 
     def write(self, names: Collection[str]) -> None:
-        """Replace the list in one step."""
+        """Atomically replace the list of files to delete."""
 
     def delete(self) -> None: ...
 
     def close(self) -> None:
-        """Let another save take it over, unless it is deleted."""
+        """Release the manifest, so that another save can take it over unless it was deleted."""
 
 
 class SavePlace(Destination):
-    """A :class:`Destination` on a disk or in a store, which can have the files of an earlier save.
+    """A :class:`Destination` on a disk or in a store, which might contain an earlier save's files.
 
     Attributes:
-        earlier: the names of these files, in order. They can change until :meth:`lock` is called.
+        earlier: the sorted names of the existing files. They can change until :meth:`lock` is
+            called.
     """
 
     def __init__(self, manifest: Manifest, mode: str) -> None:
@@ -115,7 +118,7 @@ class SavePlace(Destination):
         self._cleanup = contextlib.ExitStack()
 
     def check(self) -> None:
-        """Check what the place has, after deleting the files of an interrupted save."""
+        """Delete the leftovers of an interrupted save, and validate the folder's contents."""
         with self._translating_errors(), self._cleanup:
             if MANIFEST in (names := self._list()):
                 self.lock()
@@ -137,14 +140,14 @@ class SavePlace(Destination):
         self._cleanup.close()
 
     def scratch(self) -> Path:
-        """Create a local file that can be renamed to the path of ``new``, or else is deleted."""
+        """Create a temporary local file, which is deleted unless renamed to a path from ``new``."""
         self._scratch_files += 1
         path = self._scratch_folder / f".scratch-{self._scratch_files}.unfinished"
         path.touch()
         return path
 
     def lock(self) -> None:
-        """Keep other saves out until the ``with`` block ends, and find the earlier files again."""
+        """Lock the folder until the ``with`` block exits, and list the existing files again."""
         if self._is_locked:
             return
         until_s = time.monotonic() + WAIT_S_MAX
@@ -165,14 +168,15 @@ class SavePlace(Destination):
         return self.earlier
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Any]:
-        """Publish the new files, delete these earlier ones, and return the paths or addresses."""
+        """Publish the new files, delete the ``replaced`` files, and return the new paths or
+        URLs."""
         with self._translating_errors():
             self._prepare(replaced)
             self.lock()
             self._check_marks(replaced)
             self._manifest.write(self._written)
             self._commit_all()
-        # If this write gets no answer, it can still have arrived.
+        # This write commits the save. It might have been applied even if its response is lost.
         with self._translating_errors("cannot tell whether the results are saved in {}"):
             self._manifest.write(replaced)
         if replaced:
@@ -185,7 +189,7 @@ class SavePlace(Destination):
             return self._finish(replaced)
 
     def _repair(self) -> set[str]:
-        """Delete the listed and the unfinished files, and return the names of the others."""
+        """Delete unfinished files and the files in the manifest, and return the remaining names."""
         listed = self._manifest.read()
         names = {*self._list()} - {MANIFEST}
         leftovers = {name for name in names if name in listed or is_unfinished(name)}
@@ -201,7 +205,7 @@ class SavePlace(Destination):
             self._manifest.delete()
 
     def _find_earlier(self, names: Iterable[str]) -> None:
-        """Raise OutputError if the mode does not allow these names."""
+        """Record the existing files. Raises OutputError if the save mode does not allow them."""
         found = sorted(names)
         others = [name for name in found if not PART.fullmatch(name)]
         if found and self._mode == "error":
@@ -234,47 +238,49 @@ class SavePlace(Destination):
             yield
         except (MapReduceError, MemoryError):
             raise
-        except Exception as error:  # noqa: BLE001  each store has its own errors
-            cause = None if "://" in str(self) else error  # that of a store can show credentials
+        except Exception as error:  # noqa: BLE001  each store has its own exception types
+            # Do not chain a remote store's exception, because it can contain credentials.
+            cause = None if "://" in str(self) else error
             raise OutputError(f"{outcome.format(self)}: {self._describe(error)}") from cause
 
     @contextlib.contextmanager
     def _cleaning_up(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # noqa: BLE001  it does not change which files count
+        except Exception as error:  # noqa: BLE001
+            # A failed cleanup does not affect which files are valid.
             log.warning("the next save has to clean up in %s: %s", self, self._describe(error))
 
     @abstractmethod
     def fetch(self, name: str) -> Path:
-        """Return a scratch file with the contents of an earlier file. It must not be changed."""
+        """Return a temporary file with an existing file's contents. Callers must not modify it."""
 
     @abstractmethod
     def _open(self) -> Path:
-        """Begin a save, and return a local folder for its scratch files."""
+        """Start a save, and return a local folder for its temporary files."""
 
     @abstractmethod
     def _list(self) -> Collection[str]:
-        """Return the names in the folder and its partitions, without system and staged files."""
+        """List the folder and its partitions, omitting system files and staged files."""
 
     @abstractmethod
     def _find_unmarked(self, names: Sequence[str]) -> str | None:
-        """Return one of these listed files that no save has written as it is."""
+        """Return one of the files in ``names`` that has no valid save marker, or None."""
 
     @abstractmethod
     def _prepare(self, replaced: Sequence[str]) -> None:
-        """Do all that can be done before the new files get their names."""
+        """Do as much work as possible before the new files get their final names."""
 
     @abstractmethod
     def _commit_all(self) -> None:
-        """Give the new files their names and marks."""
+        """Give the new files their final names and save markers."""
 
     @abstractmethod
     def _delete(self, names: Iterable[str]) -> None: ...
 
     @abstractmethod
     def _finish(self, replaced: Sequence[str]) -> list[Any]:
-        """Return the final paths or addresses of the new files."""
+        """Return the final paths or URLs of the new files."""
 
     @abstractmethod
     def _describe(self, error: Exception) -> str: ...

@@ -1,4 +1,4 @@
-"""Follows the parts of a job that become ready while it runs, and puts them in order."""
+"""Tracks and orders the output parts that become available while a job is running."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from map_reduce.messages import JobStatus, OutputPart, StreamPosition
 def take_ready(
     status: JobStatus, position: StreamPosition
 ) -> tuple[StreamPosition, tuple[OutputPart, ...]]:
-    """Return the position after the status's ready parts, and these parts."""
-    if status.epoch < position.epoch:  # a master that does not know yet of its successor
+    """Return the new stream position, and the parts that ``status`` reports as ready."""
+    # Ignore a stale master that does not yet know that it has been replaced.
+    if status.epoch < position.epoch:
         return position, ()
     before = position.parts if status.epoch == position.epoch else 0
     return StreamPosition(status.epoch, before + len(status.ready)), status.ready
 
 
 class PartOrder:
-    """Hands each part of a result out once, although a new master lists all of them again.
+    """Yields each output part exactly once, even though a new master lists all parts again.
 
     Args:
-        ordered: whether a part waits for those before it.
+        ordered: whether to hold back a part until all preceding parts have been yielded.
     """
 
     def __init__(self, *, ordered: bool) -> None:
@@ -31,7 +32,7 @@ class PartOrder:
         self._next = 0, 0
 
     def add(self, parts: Iterable[OutputPart]) -> Iterator[OutputPart]:
-        """Take ready parts, and yield those whose turn has come."""
+        """Add newly available parts, and yield every part that can now be delivered."""
         for part in parts:
             if part.span is not None and part.span.place not in self._handed:
                 self._waiting[part.span.place] = part
@@ -43,5 +44,5 @@ class PartOrder:
             yield part
 
     def rest_of(self, parts: Iterable[OutputPart]) -> Iterator[OutputPart]:
-        """Yield those of all parts of the result that were not handed out."""
+        """Yield the parts of the complete result that :meth:`add` has not yielded."""
         return (part for part in parts if part.span is None or part.span.place not in self._handed)

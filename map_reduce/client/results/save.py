@@ -1,10 +1,10 @@
-"""Saves results as files: one for each task that has results, or one for each key.
+"""Saves results as files, either one per task that has results, or one per key.
 
-If a job was started with ``save_as``, its tasks have already written the contents of the files
-(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine the
-copy is a hard link, if the file system allows it. Otherwise this process uses the writers of the
-tasks. Either way the files go through :class:`NewFiles`, as those of pipelines do.
-:class:`Destination` makes them appear, and deletes them after an error.
+If a job was started with ``save_as``, its tasks have already written the files' contents
+(``execution/shuffle/segments.py``), and each file is fetched unchanged. On the same machine, it is
+hard-linked if the file system allows that. Without ``save_as``, the script writes the files with
+the same writers that tasks use. In both cases, and for pipelines too, :class:`NewFiles` collects
+the files. A :class:`Destination` publishes them, or deletes them after an error.
 """
 
 from __future__ import annotations
@@ -59,14 +59,15 @@ def save(
     by: Callable[[Any], Any] | None = None,
     header: Header = None,
 ) -> list[Any]:
-    """Write each part, which comes as some pairs at a time, to its own file.
+    """Write each part, which is an iterable of batches of pairs, to its own file.
 
-    ``by``: instead, write one file for each different result of ``by(key)``.
-    ``header``: see :meth:`JobHandle.save`.
+    Args:
+        by: if given, write one file for each distinct value of ``by(key)`` instead.
+        header: see :meth:`JobHandle.save`.
 
     Raises:
-        OutputError: a key or a value cannot be written in this format; the message names it. Or a
-            file cannot be written.
+        OutputError: a file cannot be written, or a key or value cannot be represented in this
+            format. The message names the key or value.
         Exception: any exception that ``parts`` or ``by`` raises.
     """
     files, add_pairs = NewFiles(destination, format, header, JOB), _pair_adder(format)
@@ -78,7 +79,8 @@ def save(
                 add_pairs(writer, pairs)
 
     with files.saving():
-        if by is None:  # readers need a file with the columns
+        if by is None:
+            # Even without results, readers need one file from which to get the columns.
             for part in _at_least_one(parts, ()) if header or kind == "parquet" else parts:
                 write(files.new_part(), part)
         else:
@@ -94,12 +96,12 @@ def save_task_files(
     session: Session,
     header: Header = None,
 ) -> list[Any]:
-    """Fetch each part, which is in this format, into its own file. All get the same columns.
+    """Fetch each part, which is already in ``format``, into its own file, and unify the columns.
 
     Raises:
-        OutputError: a file cannot be written, or the files can have no common columns.
-        ConfigError: ``header`` has a wrong number of names.
-        ClusterError: no node that answers has a part.
+        OutputError: a file cannot be written, or the files' columns cannot be unified.
+        ConfigError: ``header`` has the wrong number of names.
+        ClusterError: a part is not available from any reachable node.
         Exception: any exception that ``parts`` raises.
     """
     files = NewFiles(destination, format, header, JOB)
@@ -110,13 +112,15 @@ def save_task_files(
 
 
 class NewFiles:
-    """The files of one save, in order. Its methods are for the block of :meth:`saving`, and raise
-    as :func:`save_task_files`.
+    """The files that one save writes, in order.
+
+    Call its methods inside the :meth:`saving` block. They raise the same errors as
+    :func:`save_task_files`.
 
     Attributes:
-        paths: where the file of each name is written.
-        outlines: those that stand for staged files.
-        on_add: gets the name and the part of each file.
+        paths: the path at which each file is written, by name.
+        outlines: the local files that are only outlines of staged files.
+        on_add: called with the name and output part of each added file.
     """
 
     def __init__(
@@ -135,7 +139,7 @@ class NewFiles:
 
     @contextmanager
     def saving(self) -> Iterator[None]:
-        """Delete the files at the end of the block, unless they are published."""
+        """Open the destination, and delete any unpublished files when the block exits."""
         with self._destination:
             try:
                 yield
@@ -146,18 +150,18 @@ class NewFiles:
                 ) from error
 
     def new(self, name: str) -> Path:
-        """Begin a file, and return its path."""
+        """Create the file that will be published as ``name``, and return its temporary path."""
         self.paths[name] = self._destination.new(name)
         return self.paths[name]
 
     def new_part(self, folder: str = "") -> str:
-        """Begin the next numbered file, and return its name."""
+        """Create the next numbered part file, and return its name."""
         name = f"{folder}part-{len(self.paths):05}.{file_ending(self.format)}"
         self.new(name)
         return name
 
     def add(self, name: str, part: OutputPart) -> None:
-        """Note that a file is written. If it has columns, it waits for the others."""
+        """Record that a file is written. CSV and Parquet files wait for column alignment."""
         self.on_add(name, part)
         if self._kind in ("csv", "parquet"):
             self._waiting[name] = replace(part, inline=b"")
@@ -166,7 +170,7 @@ class NewFiles:
 
     @contextmanager
     def writing(self, name: str, schema: Schema = UNKNOWN) -> Iterator[ResultWriter]:
-        """Yield the writer of a file, and add that file at the end of the block."""
+        """Yield a writer for the file ``name``, and add the file when the block exits."""
         path = self.paths[name]
         rule = self._rule
         writer = open_file_writer(self.format, rule, path, digests=False, schema=schema)
@@ -174,16 +178,18 @@ class NewFiles:
             yield writer
             self.add(name, finish_file(writer, path))
         if isinstance(writer, CsvWriter) and not rule.has_header:
-            self._columns[path] = writer.columns  # a part has no room for rows of different forms
+            # Store the columns here, because an OutputPart cannot describe rows of different
+            # shapes.
+            self._columns[path] = writer.columns
 
     def add_fetched(self, part: OutputPart, session: Session) -> None:
-        """Add the file that a task has written."""
+        """Fetch a file that a task has written, and add it as the next numbered part."""
         name = self.new_part()
         fetch_part(part, self.paths[name], session)
         self.add(name, part)
 
     def publish(self) -> list[Any]:
-        """Give all files the same columns and their header, and then their names."""
+        """Align the columns and headers of all files, and then publish them."""
         parts = {self.paths[name]: part for name, part in self._waiting.items()}
         has_names = any(part.ends_with_columns for part in parts.values())
         header = self._header
@@ -195,7 +201,8 @@ class NewFiles:
         else:
             needs_alignment = bool(header) or has_names
         if needs_alignment:
-            from map_reduce.client.results.alignment import align_parts  # late: it imports csv
+            # Imported lazily, because the module imports csv.
+            from map_reduce.client.results.alignment import align_parts
 
             align_parts(parts, self.format, header, rule, self.outlines, self._columns)
         by_default = self._kind == "csv" and (rule.has_header or has_names)
@@ -209,7 +216,7 @@ class NewFiles:
 
 
 def finish_file(writer: ResultWriter, path: Path) -> OutputPart:
-    """Finish a writer, and put even a small output at its path. Raises OutputError, OSError."""
+    """Finish a writer, and write any inlined output to ``path``. Raises OutputError, OSError."""
     try:
         part = writer.finish()
     except UserCodeFailure as failure:
@@ -222,7 +229,7 @@ def finish_file(writer: ResultWriter, path: Path) -> OutputPart:
 
 
 def _pair_adder(format: str) -> Callable[[Any, ResultPairs], None]:
-    """Return the function that gives some results to the writer of this format."""
+    """Return a function that passes a batch of pairs to a writer for ``format``."""
     kind = look_up_format(format).kind
     if kind == "pickle":
         return lambda writer, pairs: writer.add_pickled([(_pickle(pairs, pairs), len(pairs))])
@@ -230,7 +237,9 @@ def _pair_adder(format: str) -> Callable[[Any, ResultPairs], None]:
 
     def add(writer: ResultWriter, pairs: ResultPairs) -> None:
         keys = [key for key, _ in pairs]
-        if kind == "parquet":  # its encoder only checks, and the table does that too
+        # Skip the encoder for Parquet. It only validates the pairs, which building the table does
+        # too.
+        if kind == "parquet":
             lists = keys, [value for _, value in pairs]
             writer.add_pickled([(_pickle(lists, pairs), len(pairs))])
         else:
@@ -250,7 +259,10 @@ def _at_least_one(items: Iterable[T], default: T) -> Iterator[T]:
 def _divide_by_key(
     parts: Iterable[Iterable[ResultPairs]], files: NewFiles, by: Callable[[Any], Any]
 ) -> dict[str, Path]:
-    """Begin the files, and return where the pairs of each wait. So only one file is open."""
+    """Spill the pairs into one temporary file per output file, and return those paths by name.
+
+    This way, only one file is open at a time.
+    """
     waiting: dict[str, Path] = {}
     for part in parts:
         for pairs in part:
@@ -275,17 +287,19 @@ def _read_and_delete(path: Path) -> Iterator[ResultPairs]:
 
 
 def fetch_part(part: OutputPart, path: Path, session: Session) -> None:
-    """Put the contents of a part at this path. Raises as :func:`save_task_files`, and OSError."""
+    """Write a part's contents to ``path``. Raises OSError, or as :func:`save_task_files` does."""
     if part.ref is None:
         write_file(path, part.inline)
     elif fetch_result(part.ref, path, session).stat().st_nlink > 1:
-        replace_with_copy(path)  # it is a hard link to a file that the node keeps for later reads
+        # The file is a hard link to the node's own copy, which the node keeps for later reads.
+        replace_with_copy(path)
 
 
 def file_name(text: str) -> str:
-    """Turn any text into a file name; different texts get different names.
+    """Convert any string to a file name. Different strings get different names.
 
-    Characters that some file systems or shells refuse are written as in addresses: ``%2F``.
+    Characters that some file systems or shells reject are percent-encoded as in URLs, such as
+    ``%2F``.
     """
     if len(text) > NAME_BYTES_MAX // 4 or _UNNAMABLE.search(text) or not text:
         text = _UNNAMABLE.sub(_escape, text) or "%"
@@ -301,12 +315,13 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def _pickle(value: Any, pairs: ResultPairs) -> bytes:
-    """Pickle a value that consists of these pairs. The error names one of them."""
+    """Pickle ``value``, which holds ``pairs``. On failure, the error names an offending pair."""
     try:
         return dumps(value)
     except MemoryError:
         raise
-    except Exception as error:  # a user's __reduce__ can raise anything
+    except Exception as error:
+        # A user's __reduce__ method can raise any exception.
         key, value = next((pair for pair in pairs if not _can_pickle(pair)), pairs[0])
         raise unwritable_error(
             "a pickle", key, value, f"{type(error).__name__}: {error}"
@@ -316,6 +331,6 @@ def _pickle(value: Any, pairs: ResultPairs) -> bytes:
 def _can_pickle(pair: Any) -> bool:
     try:
         dumps(pair)
-    except Exception:  # noqa: BLE001  as above
+    except Exception:  # noqa: BLE001  a user's __reduce__ can raise any exception
         return False
     return True

@@ -1,12 +1,15 @@
-"""Marks saved files, so that a later save can tell them from the files of others.
+"""Marks saved files, so that a later save can distinguish them from other programs' files.
 
-    a disk      an attribute of the file, with its stamp
-    S3          metadata of the object
-    otherwise   the stamps, in a hidden note beside the file or folder that the user has named
+A file's *stamp* is a string that changes whenever the file is written. The marker depends on where
+the file is stored:
 
-A file has its mark before it counts, so an interrupted save leaves no unmarked files. A folder gets
-no further file, because programs read all that it has.
-``docs/decisions/0028-files-of-results-appear-together.md`` has the reasons.
+    local disk   an extended attribute of the file, which holds its stamp
+    S3           metadata of the object
+    otherwise    the stamps, in a hidden marker file next to the user's output file or folder
+
+A file is marked before the save is committed, so an interrupted save leaves no unmarked files. The
+marker file is not inside the output folder, because other programs read every file in there.
+See ``docs/decisions/0028-files-of-results-appear-together.md`` for the reasons.
 """
 
 from __future__ import annotations
@@ -21,20 +24,19 @@ from map_reduce.system.paths import long_folder, real_path
 log = logging.getLogger("map_reduce.client.results.marks")
 
 METADATA = {"writer": "map-reduce"}
-"""The mark in S3."""
+"""The object metadata that serves as the save marker in S3."""
 
 _ATTRIBUTE = "user.map-reduce.saved"
 
 
 def note_of(path: str) -> str:
-    """Return the path of the note for the file or folder at this path."""
+    """Return the path of the hidden marker file for an output file or folder."""
     parent, _, name = path.rpartition("/")
     return f"{parent}/.{name}.saved"
 
 
 def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None:
-    """Mark the new files of a local target. The ``earlier`` ones keep their marks, if they have
-    any. Raises OSError."""
+    """Mark new local files, and preserve the markers of the ``earlier`` files. Raises OSError."""
     stamps = set()
     for path in written:
         if not write_attribute(path, _ATTRIBUTE, _stamp(path)):
@@ -45,12 +47,13 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
         try:
             write_file(new := Path(f"{note}.new"), b" ".join(stamps))
             replace_file(new, note)
-        except OSError as error:  # the results are good without it
+        except OSError as error:
+            # The results are valid without the marker file.
             log.info("no later save can overwrite %s: %s", target, error)
 
 
 def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:
-    """Return a file of a local target that no save has written as it is. Raises OSError."""
+    """Return the first local file without a valid save marker, or None. Raises OSError."""
     noted = _read_note(target)
     for path in paths:
         if (stamp := _stamp(path)) not in noted and stamp != read_attribute(path, _ATTRIBUTE):
@@ -70,6 +73,6 @@ def _read_note(target: Path) -> set[bytes]:
 
 
 def _stamp(path: Path) -> bytes:
-    """Return a text that changes if another program writes to the file."""
+    """Return the file's size and modification time, which change if a program writes to it."""
     status = path.stat()
     return f"{status.st_size}:{status.st_mtime_ns}".encode()

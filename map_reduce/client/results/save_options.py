@@ -1,4 +1,4 @@
-"""The arguments of ``save`` that say which files it leaves, and the format that a name asks for."""
+"""Validates the file layout arguments of ``save``, and infers the format from a file extension."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PARTITION_NAME = re.compile(r"[^\W_][\w .-]*")
 
 
 class SaveOptions(NamedTuple):
-    """See :meth:`Pipeline.save`."""
+    """The validated file layout arguments of :meth:`Pipeline.save`."""
 
     mode: SaveMode = "error"
     partition_by: tuple[str, ...] = ()
@@ -38,7 +38,7 @@ def check_save_options(
     rows_per_file: int | None = None,
     bytes_per_file: int | None = None,
 ) -> SaveOptions:
-    """Return the arguments as one value. Raises ConfigError."""
+    """Validate the arguments, and return them as :class:`SaveOptions`. Raises ConfigError."""
     modes = get_args(SaveMode)
     if mode not in modes:
         raise ConfigError(
@@ -73,7 +73,7 @@ def _check_limit(name: str, limit: object, example: str) -> int | None:
 
 
 def check_partition_by(partition_by: str | Sequence[str] | None) -> tuple[str, ...]:
-    """Return the names of the columns. Raises ConfigError."""
+    """Validate ``partition_by``, and return its column names as a tuple. Raises ConfigError."""
     names = (partition_by,) if isinstance(partition_by, str) else partition_by
     if names is None:
         return ()
@@ -96,8 +96,11 @@ def check_partition_by(partition_by: str | Sequence[str] | None) -> tuple[str, .
 def choose_format(
     path: str | os.PathLike[str], format: str, options: SaveOptions, *, has_header: bool
 ) -> str:
-    """Return the format that the user has named, or else that of the path's ending, or else the
-    default. Raises ConfigError if a single file would get a misleading name."""
+    """Return the explicit format, or else the format for the path's extension, or else the default.
+
+    Raises:
+        ConfigError: a single file would get a misleading extension.
+    """
     by_ending = format_by_ending(path)
     if options.single_file and not (format or by_ending) and os.path.splitext(path)[1]:
         raise ConfigError(

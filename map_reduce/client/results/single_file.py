@@ -1,4 +1,4 @@
-"""Publishes one file, with the mark by which a later save recognises it (``save_markers.py``)."""
+"""Publishes a single local file, with a marker for later saves (see ``save_markers.py``)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.system.paths import long_folder, real_path
 
 
 class LocalFile(FolderDestination):
-    """A file of this machine. It is written in a hidden folder beside it, and then renamed."""
+    """A single local output file, which is written in a hidden sibling folder and then renamed."""
 
     def __init__(self, path: Path, *, overwrites: bool) -> None:
         self._target = Path(long_folder(real_path(path)))
@@ -24,7 +24,7 @@ class LocalFile(FolderDestination):
         self._overwrites = overwrites
 
     def check(self) -> None:
-        """Check that the file is missing or can be replaced, and that its folder can be written."""
+        """Check that the file is absent or replaceable, and that its folder is writable."""
         self._check_target()
         super().check()
         self._remove_folder()
@@ -34,13 +34,14 @@ class LocalFile(FolderDestination):
         self._remove_folder()
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Path]:
-        """Mark the file, and give it its name."""
+        """Add the save marker to the file, and rename it to its final name."""
         self._check_target()
         with self._translating_errors():
             [written] = self._written.values()
             if self._target.exists():
                 written.chmod(self._target.stat().st_mode)
-            save_markers.mark(self._target, [written], [self._target])  # the rename can still fail
+            # Preserve the existing file's marker too, because the rename can still fail.
+            save_markers.mark(self._target, [written], [self._target])
             replace_file(written, self._target)
         return [self._shown]
 
@@ -53,7 +54,8 @@ class LocalFile(FolderDestination):
                 check_replaceable(self, overwrites=self._overwrites, is_ours=is_ours)
 
     def _remove_folder(self) -> None:
-        with contextlib.suppress(OSError):  # another save has begun in it
+        # This fails if another save has started using the folder.
+        with contextlib.suppress(OSError):
             self._path.rmdir()
 
 
@@ -65,7 +67,7 @@ def is_folder_error(place: Destination) -> OutputError:
 
 
 def check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
-    """Raise OutputError unless the existing file may be replaced."""
+    """Raise OutputError unless the existing file can be overwritten."""
     if not overwrites:
         advice = "pass mode='overwrite'" if is_ours else "delete it"
         raise OutputError(f"{place} already exists; {advice}, or choose another name")

@@ -1,8 +1,9 @@
-"""Chooses the files to join, so that dividing a task leaves no tiny files.
+"""Selects the output files to merge, so that dividing a task does not produce tiny files.
 
-How a task is divided depends on the clock. So the small files of one split become the file that one
-task would have written. Those of different splits stay apart: the cache knows a file by its bytes,
-and a run that reads them must find the same files whether or not a task was divided.
+How a task is divided depends on timing. So the small files of one split are merged into the file
+that an undivided task would have written. Files of different splits are never merged: the cache
+identifies a file by its bytes, so a later run must see the same files whether or not a task was
+divided.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from typing import NamedTuple
 from map_reduce.writers.file_limits import FileLimits
 
 SMALL_FILE_BYTES = 1 << 20
-"""Files of this average size are large. The script would need long to fetch or encode them."""
+"""Average file size from which merging is skipped, because fetching or encoding would be slow."""
 
 
 class TaskFile(NamedTuple):
-    """A file that a task has written. It can be joined with those of the same ``source``."""
+    """An output file of a task. It can be merged with other files that have the same ``source``."""
 
     path: Path
     source: Hashable
@@ -28,7 +29,7 @@ class TaskFile(NamedTuple):
 
 
 def group_by_source(files: Iterable[TaskFile]) -> list[list[TaskFile]]:
-    """Return the files of each source, in order."""
+    """Group the files by ``source``, preserving their order."""
     groups = defaultdict(list)
     for file in files:
         groups[file.source].append(file)
@@ -38,7 +39,7 @@ def group_by_source(files: Iterable[TaskFile]) -> list[list[TaskFile]]:
 def choose_joins(
     files: Iterable[TaskFile], limits: FileLimits, *, joins_large: bool = False
 ) -> Iterator[list[Path]]:
-    """Yield the paths that become each saved file."""
+    """Yield, for each final file, the paths of the task files to merge into it."""
     for group in group_by_source(files):
         if joins_large or sum(file.size_bytes for file in group) < SMALL_FILE_BYTES * len(group):
             yield from _fill(group, limits)

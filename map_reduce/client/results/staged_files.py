@@ -1,7 +1,8 @@
-"""Makes and removes staging folders, and reaches the files that tasks have put there.
+"""Creates and removes staging folders, and fetches the files that tasks have written to them.
 
-``execution/pipeline/staging.py`` is the side of the tasks. Until a staged file is published, its
-outline takes its place in this process. The file itself is fetched only if it must be changed.
+The tasks' side is in ``execution/pipeline/staging.py``. Until a staged file is published, the
+script works with its *outline*, a small file with the same format and columns. The full file is
+fetched only if it has to be modified.
 """
 
 from __future__ import annotations
@@ -39,21 +40,24 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 ABANDONED_AFTER_S = 7 * 24 * 3600
-"""Without locks, a staging folder of this age is taken for that of a script that was killed."""
+"""Age at which a staging folder is presumed to belong to a killed script, if locks cannot tell."""
 
 _tokens: dict[str, BinaryIO] = {}
-"""The locked token of each staging folder of this process. Windows deletes no folder with an open
-file."""
+"""The open, locked token file of each staging folder that this process owns.
+
+It must be closed before the folder is removed, since Windows cannot delete a folder with open
+files.
+"""
 
 
 class ReachableFile(NamedTuple):
-    """A staged file, with the options for its store."""
+    """A staged file, together with the storage options that are needed to access it."""
 
     file: StagedFile
     storage: Storage
 
     def fetch(self, path: Path) -> None:
-        """Put the file at this path, without a copy if possible. Raises OutputError, OSError."""
+        """Fetch the file to ``path``, without copying if possible. Raises OutputError, OSError."""
         file = self.file
         delete_file(path)
         try:
@@ -74,33 +78,35 @@ class ReachableFile(NamedTuple):
 
 
 class Outlines(dict[Path, ReachableFile]):
-    """The local files that are only outlines, each with the file that it stands for."""
+    """Maps the path of each local outline to the staged file that it represents."""
 
     def fetch(self, path: Path) -> None:
-        """Replace a file with the whole one, if it is an outline. Raises OutputError, OSError."""
+        """Replace an outline with the full file, if necessary. Raises OutputError, OSError."""
         if path in self:
             self.pop(path).fetch(path)
 
 
 def _take(source: Path, target: Path) -> None:
     try:
-        os.link(source, target)  # if the save fails, it can be repeated
+        # A hard link leaves the staged file in place, so a failed save can be retried.
+        os.link(source, target)
     except OSError as error:
         (shutil.copyfile if error.errno == errno.EXDEV else replace_file)(source, target)
 
 
 def _open_store(address: str, storage: Storage) -> RemoteStore:
-    from map_reduce.readers.storage import remote  # late: few runs save in a store
+    # Imported lazily, because few runs save to a remote store.
+    from map_reduce.readers.storage import remote
 
     return remote.open_store(address, storage)
 
 
 @contextlib.contextmanager
 def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]:
-    """Make a staging folder with its token, and yield its path or address; "" if that fails.
+    """Create a staging folder with a token file, and yield its path or URL, or "" on failure.
 
-    Those of killed scripts are removed first. The caller removes the new one. After an error, the
-    local folders that were made for it are removed if they are empty.
+    Staging folders of killed scripts are removed as well. The caller must remove the new folder.
+    After an error, any local parent folders that were created for it are removed if they are empty.
     """
     folder = f"{destination}/.staging-{int(time.time())}-{os.urandom(12).hex()}"
     missing = [] if is_address(folder) else list_missing_folders(Path(long_folder(destination)))
@@ -111,7 +117,8 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
                 _make_in_store(folder, storage, mode)
             else:
                 _make_on_disk(folder, mode, locks)
-        except Exception as error:  # noqa: BLE001  the script then writes the files, or says why not
+        except Exception as error:  # noqa: BLE001
+            # The script then writes the files itself, or reports why it cannot.
             log.info("tasks cannot write into %s: %s", destination, type(error).__name__)
             remove_staging(folder, storage)
             folder = ""
@@ -121,7 +128,8 @@ def open_staging(destination: str, storage: Storage, mode: str) -> Iterator[str]
 
 def _remove_if_empty(folders: list[Path]) -> None:
     for folder in folders:
-        with contextlib.suppress(OSError):  # it has files, or could not be made
+        # This fails if the folder is not empty, or was never created.
+        with contextlib.suppress(OSError):
             folder.rmdir()
 
 
@@ -134,7 +142,8 @@ def _make_on_disk(path: str, mode: str, locks: contextlib.ExitStack) -> None:
     folder.mkdir(INHERITING_FOLDER_MODE)
     token = _tokens[path] = open(folder / TOKEN, "xb")  # noqa: SIM115
     locks.callback(_close_token, path)
-    with contextlib.suppress(OSError):  # some network file systems have no locks
+    # Some network file systems do not support locks.
+    with contextlib.suppress(OSError):
         lock_file(token.fileno())
 
 
@@ -152,12 +161,16 @@ def _is_abandoned_on_disk(folder: Path, mode: str) -> bool:
         return False
     except OSError:
         return _is_obsolete(folder.name, mode)
-    # The lock of another machine may not be visible here.
+    # On a shared file system, a lock held by another machine might not be visible here.
     return not may_be_shared(device) or _is_obsolete(folder.name, mode)
 
 
 def _is_obsolete(name: str, mode: str) -> bool:
-    """Only saves that append can run side by side, and all keep their files."""
+    """Return whether another save's staging folder can be deleted.
+
+    Only appending saves can run concurrently, and they keep each other's folders unless these are
+    old.
+    """
     return mode != "append" or time.time() - int(name.split("-")[1]) > ABANDONED_AFTER_S
 
 
@@ -165,7 +178,8 @@ def _make_in_store(folder: str, storage: Storage, mode: str) -> None:
     store = _open_store(folder, storage)
     destination = folder.rpartition("/")[0]
     store.call("pipe_file", f"{store.path}/{TOKEN}", b"map-reduce")
-    store.call("cat_file", f"{store.path}/{TOKEN}", start=0, end=1)  # a copy needs this right
+    # Test for the read permission, which is needed to copy files within the store.
+    store.call("cat_file", f"{store.path}/{TOKEN}", start=0, end=1)
     for entry in store.call("ls", store.path.rpartition("/")[0] or "/", detail=True):
         name = entry["name"].rstrip("/").rpartition("/")[2]
         if STAGING.fullmatch(name) and not folder.endswith(name) and _is_obsolete(name, mode):
@@ -173,7 +187,7 @@ def _make_in_store(folder: str, storage: Storage, mode: str) -> None:
 
 
 def remove_staging(folder: str, storage: Storage) -> None:
-    """Delete a staging folder, if it is there. The token goes first, so tasks add nothing more."""
+    """Delete a staging folder if it exists, token file first so that tasks stop adding files."""
     if not STAGING.fullmatch(folder.rpartition("/")[2]):
         return
     try:
@@ -182,10 +196,11 @@ def remove_staging(folder: str, storage: Storage) -> None:
         elif os.path.isdir(path := long_folder(folder)):
             _close_token(folder)
             delete_file(Path(path, TOKEN))
-            remove_tree(path)  # a task can be adding a file just now
+            # A task might still be adding a file, so the removal can need a second attempt.
+            remove_tree(path)
             if os.path.isdir(path):
                 shutil.rmtree(path)
-    except Exception as error:  # noqa: BLE001  the next save there tries again
+    except Exception as error:  # noqa: BLE001  the next save to this folder retries
         log.warning("%s could not be deleted: %s", folder, type(error).__name__)
 
 
@@ -193,7 +208,8 @@ def _remove_from_store(store: RemoteStore) -> None:
     from map_reduce.readers.storage import conditional_writes, uploads
     from map_reduce.readers.storage.store import OBJECT_STORES
 
-    with contextlib.suppress(FileNotFoundError):  # it is missing, or there was only the token
+    # The folder might not exist, or might have contained only the token file.
+    with contextlib.suppress(FileNotFoundError):
         if (token := f"{store.path}/{TOKEN}") in store.call("ls", store.path, detail=False):
             store.call("rm_file", token)
         uploads.abort_uploads(store, store.path)

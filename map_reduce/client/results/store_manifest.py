@@ -1,8 +1,8 @@
-"""The manifest of a save in a store, which has no locks.
+"""Implements a save's manifest in a remote store, using conditional writes instead of locks.
 
-A save holds the manifest while that has the text that it wrote last. Each text is unique, and each
-write has the condition that nobody else has written in between. So if a slow save is taken for
-dead, it cannot make its files count any more.
+A save holds the manifest as long as the manifest contains what that save last wrote. The contents
+of each write are unique, and a write succeeds only if nobody else has written in between. So once a
+slow save has been presumed dead and taken over, it can no longer commit its files.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from map_reduce.readers.storage.store import RemoteStore
 log = logging.getLogger(__name__)
 
 ABANDONED_AFTER_S = 5.0
-"""If nothing changes in a folder for this long, the save that holds its manifest counts as dead."""
+"""Time without any change in a folder after which the save that holds it is presumed dead."""
 
 HEARTBEAT_S = 1.0
 
 HEARTBEAT = f"{MANIFEST}.00000000.unfinished"
-"""The file that a long save writes again and again. All releases skip a name of this form."""
+"""Name of the file that a long save rewrites as a heartbeat. All releases ignore such names."""
 
 _LOST = (
     "another save has taken the folder over, because this one was silent for too long or the store "
@@ -35,14 +35,14 @@ _LOST = (
 )
 
 contested: dict[str, Collection[str]] = {}
-"""By address, the names in the last manifest that this process has taken over."""
+"""The file names in the last manifest that this process took over, by folder URL."""
 
 
 class StoreManifest:
-    """A :class:`Manifest` in the folder of a store.
+    """A :class:`Manifest` for a folder in a remote store.
 
     Args:
-        list_files: returns all files of the folder, each with a text that changes if it is written.
+        list_files: returns all files in the folder, each with a stamp that changes on every write.
     """
 
     def __init__(self, store: RemoteStore, list_files: Callable[[], Mapping[str, str]]) -> None:
@@ -60,7 +60,8 @@ class StoreManifest:
                 self._put((), None)
             elif not self._take_over(files):
                 return False
-        except (FileExistsError, FileNotFoundError):  # another save has just begun or ended
+        except (FileExistsError, FileNotFoundError):
+            # Another save has just started or finished.
             return False
         self._closed.clear()
         self._heart = threading.Thread(target=self._beat, name="map-reduce-save", daemon=True)
@@ -69,7 +70,9 @@ class StoreManifest:
 
     def read(self) -> Collection[str]:
         if names := parse_manifest(self._text):
-            self.write(names)  # a write that got no answer must not replace the list later
+            # Rewrite the manifest, so that an unacknowledged earlier write cannot replace the list
+            # later.
+            self.write(names)
         return names
 
     def write(self, names: Collection[str]) -> None:
@@ -105,7 +108,7 @@ class StoreManifest:
             if self._list_files() != files:
                 return False
         self._put(names, version)
-        # The other save can be alive, with requests on their way that write or delete these files.
+        # The other save might be alive, with in-flight requests that write or delete these files.
         contested[self._store.address] = names
         uploads.abort_uploads(self._store, self._folder, names.__contains__)
         return True
@@ -118,17 +121,19 @@ class StoreManifest:
             version = self._ask_version()
             if not self._is_stored(text):
                 raise
-            self._version = version  # the first try has arrived, but not its answer
+            # The first attempt was applied, but its response was lost.
+            self._version = version
         self._text = text
 
     def _is_stored(self, text: bytes) -> bool:
-        """Whether the manifest has this text. Only its first line is fetched, which is unique."""
+        """Return whether the manifest contains ``text``, by fetching only its unique first line."""
         first_line = text.partition(b"\n")[0]
         try:
             head: bytes = self._store.call("cat_file", self._key, start=0, end=len(first_line))
         except FileNotFoundError:
             return False
-        except PermissionError:  # a user who may only write can still save
+        except PermissionError:
+            # A user with write-only access must still be able to save.
             return text == self._text
         return head.startswith(first_line)
 
@@ -140,5 +145,5 @@ class StoreManifest:
             try:
                 self.check_held()
                 self._store.ask("pipe_file", f"{self._folder}/{HEARTBEAT}", os.urandom(8)).wait()
-            except Exception as error:  # noqa: BLE001  the next one can arrive
+            except Exception as error:  # noqa: BLE001  the next heartbeat might succeed
                 log.info("a heartbeat of a save has failed: %s", type(error).__name__)
