@@ -234,8 +234,8 @@ class ArrangingDestination:
             taken[match["folder"]].append(int(match["number"]))
         numbers = {}
         for folder, count in Counter(folder for folder, _ in files).items():
-            has_room = bool(replaced) and count <= min(taken[folder], default=count)
-            first = 0 if has_room else max(taken[folder], default=-1) + 1
+            fits_before = bool(replaced) and count <= min(taken[folder], default=count)
+            first = 0 if fits_before else max(taken[folder], default=-1) + 1
             if first and not replaced and first + count > PARTS_MAX:
                 raise self._append_error(f"a folder cannot keep over {PARTS_MAX:,} files in order")
             if any(self._options.limits) and first + count > PARTS_MAX:
@@ -244,8 +244,8 @@ class ArrangingDestination:
                     f"{PARTS_MAX:,} in order. Raise rows_per_file or bytes_per_file"
                 )
             numbers[folder] = iter(range(first, first + count))
-        ending = file_ending(self._format)
-        return [f"{folder}part-{next(numbers[folder]):05}.{ending}" for folder, _ in files]
+        extension = file_ending(self._format)
+        return [f"{folder}part-{next(numbers[folder]):05}.{extension}" for folder, _ in files]
 
     def _check_endings(self) -> None:
         if self._options.mode == "append":

@@ -55,25 +55,25 @@ def join_files(
     def read_pieces(paths: Sequence[Path]) -> Iterator[bytes]:
         """Yield fixed-size chunks across file boundaries, since isal's output depends on
         chunking."""
-        piece = b""
+        chunk = b""
         for path in paths:
             with open(path, "rb") as file:
                 source = unpack(file, packing)
                 if has_header and path != splits[0][0]:
                     read_raw_row(source)
-                while len(piece := piece + source.read(PIECE_BYTES - len(piece))) == PIECE_BYTES:
-                    yield piece
-                    piece = b""
+                while len(chunk := chunk + source.read(PIECE_BYTES - len(chunk))) == PIECE_BYTES:
+                    yield chunk
+                    chunk = b""
             on_read(path)
-        if piece:
-            yield piece
+        if chunk:
+            yield chunk
 
-    packer = make_compressor(packing) if packing else None
+    compressor = make_compressor(packing) if packing else None
     with open_for_writing(joined) as target:
         for data in chain.from_iterable(map(read_pieces, splits)):
-            target.write(packer.compress(data) if packer else data)
-        if packer:
-            target.write(packer.flush())
+            target.write(compressor.compress(data) if compressor else data)
+        if compressor:
+            target.write(compressor.flush())
 
 
 def is_empty(path: Path, format: str, *, has_header: bool = False) -> bool:
@@ -212,8 +212,8 @@ def read_partition_types(path: Path) -> set[tuple[str, str]]:
     """Return the names and types of a file's partition values, which only ``save`` records."""
     from pyarrow import parquet
 
-    noted = json.loads((parquet.read_schema(path).metadata or {}).get(TYPES_KEY, b"[]"))
-    return {(name, kind) for name, kind in noted if kind != "NoneType"}
+    recorded = json.loads((parquet.read_schema(path).metadata or {}).get(TYPES_KEY, b"[]"))
+    return {(name, kind) for name, kind in recorded if kind != "NoneType"}
 
 
 def _type_error(name: str, old: object, new: object) -> OutputError:

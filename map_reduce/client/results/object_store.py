@@ -151,11 +151,11 @@ class StoreDestination(SavePlace):
     def _write_note(self) -> None:
         """Write the marker file, with the stamps of the new files and of marked existing files."""
         try:
-            noted = self._read_note() if self.earlier else {}
+            recorded = self._read_note() if self.earlier else {}
             stamps = {
                 name: stamp
                 for name, stamp in self._list().items()
-                if name in self._written or noted.get(name) == stamp
+                if name in self._written or recorded.get(name) == stamp
             }
             if stamps and "/" in self._path:
                 self._store.call(

@@ -209,10 +209,10 @@ class SavePlace(Destination):
         found = sorted(names)
         others = [name for name in found if not PART.fullmatch(name)]
         if found and self._mode == "error":
-            advice = "" if others else ", or pass mode='overwrite' or mode='append'"
+            hint = "" if others else ", or pass mode='overwrite' or mode='append'"
             raise OutputError(
                 f"{self} is not empty (it contains {found[0]}); choose an empty folder, or one "
-                f"that does not exist yet{advice}"
+                f"that does not exist yet{hint}"
             )
         if others:
             raise OutputError(

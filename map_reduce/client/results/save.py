@@ -70,7 +70,8 @@ def save(
             format. The message names the key or value.
         Exception: any exception that ``parts`` or ``by`` raises.
     """
-    files, add_pairs = NewFiles(destination, format, header, JOB), _pair_adder(format)
+    files = NewFiles(destination, format, header, JOB)
+    add_pairs = _pair_adder(format)
     kind = look_up_format(format).kind
 
     def write(name: str, batches: Iterable[ResultPairs]) -> None:

@@ -43,10 +43,10 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
             stamps.add(_stamp(path))
     if stamps:
         stamps |= _read_note(target) & {_stamp(path) for path in earlier if path.exists()}
-        note = _note(target)
+        marker_path = _note(target)
         try:
-            write_file(new := Path(f"{note}.new"), b" ".join(stamps))
-            replace_file(new, note)
+            write_file(new := Path(f"{marker_path}.new"), b" ".join(stamps))
+            replace_file(new, marker_path)
         except OSError as error:
             # The results are valid without the marker file.
             log.info("no later save can overwrite %s: %s", target, error)
@@ -54,9 +54,9 @@ def mark(target: Path, written: Iterable[Path], earlier: Iterable[Path]) -> None
 
 def find_unmarked(target: Path, paths: Iterable[Path]) -> Path | None:
     """Return the first local file without a valid save marker, or None. Raises OSError."""
-    noted = _read_note(target)
+    recorded = _read_note(target)
     for path in paths:
-        if (stamp := _stamp(path)) not in noted and stamp != read_attribute(path, _ATTRIBUTE):
+        if (stamp := _stamp(path)) not in recorded and stamp != read_attribute(path, _ATTRIBUTE):
             return path
     return None
 

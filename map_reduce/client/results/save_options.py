@@ -101,17 +101,17 @@ def choose_format(
     Raises:
         ConfigError: a single file would get a misleading extension.
     """
-    by_ending = format_by_ending(path)
-    if options.single_file and not (format or by_ending) and os.path.splitext(path)[1]:
+    by_extension = format_by_ending(path)
+    if options.single_file and not (format or by_extension) and os.path.splitext(path)[1]:
         raise ConfigError(
             f"no format matches the extension of {os.path.basename(path)!r}; use .csv, .jsonl, "
             ".parquet or .txt, or pass format="
         )
-    if options.single_file and format and by_ending:
-        ending = file_ending(format)
-        if ending != file_ending(by_ending):
+    if options.single_file and format and by_extension:
+        extension = file_ending(format)
+        if extension != file_ending(by_extension):
             raise ConfigError(
                 f"the format is {format}, but {os.path.basename(path)!r} has the extension of "
-                f"{by_ending}; use a name that ends with .{ending}"
+                f"{by_extension}; use a name that ends with .{extension}"
             )
-    return format or by_ending or ("csv" if has_header else "jsonl")
+    return format or by_extension or ("csv" if has_header else "jsonl")

@@ -69,8 +69,8 @@ def is_folder_error(place: Destination) -> OutputError:
 def check_replaceable(place: Destination, *, overwrites: bool, is_ours: bool) -> None:
     """Raise OutputError unless the existing file can be overwritten."""
     if not overwrites:
-        advice = "pass mode='overwrite'" if is_ours else "delete it"
-        raise OutputError(f"{place} already exists; {advice}, or choose another name")
+        hint = "pass mode='overwrite'" if is_ours else "delete it"
+        raise OutputError(f"{place} already exists; {hint}, or choose another name")
     if not is_ours:
         raise OutputError(
             f"{place} was not overwritten because {UNMARKED}; delete it, or choose another name"
