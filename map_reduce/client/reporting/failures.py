@@ -1,4 +1,4 @@
-"""Makes the exceptions that the script gets if a run fails, or if a function cannot be sent."""
+"""Builds the exceptions that the script raises if a run fails or a function cannot be pickled."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ _FAILURES_OF_WORKERS = ("FunctionError", "TaskTimeoutError", "WorkerDiedError")
 
 
 def to_exception(failure: Failure) -> errors.MapReduceError:
-    """Return the exception for a failure, with the user's own exception as its cause if it has
-    one."""
+    """Convert a failure to an exception, chained to the user's original exception if available."""
     error_type = getattr(errors, failure.kind, None)
     if not (isinstance(error_type, type) and issubclass(error_type, errors.MapReduceError)):
         return errors.JobError(f"{failure.kind}: {failure.message}")
     if issubclass(error_type, errors.UserCodeError):
-        from map_reduce.pickling.own_objects import take_error  # late: only a failed job needs it
+        # Imported lazily, because only a failed job needs it.
+        from map_reduce.pickling.own_objects import take_error
 
-        cause = take_error(failure.exception)  # inline: a debugger can enter its frames
+        # In inline mode, the original exception object is available, so a debugger can inspect its
+        # frames.
+        cause = take_error(failure.exception)
         if cause is None:
             cause = _unpickle_cause(failure)
         error = errors.with_type_of(error_type, name_cells(_describe(failure, cause)), cause)
@@ -35,19 +37,22 @@ def to_exception(failure: Failure) -> errors.MapReduceError:
 
 
 def check_picklable(function: Callable[..., Any], name: str) -> None:
-    """After a job could not be pickled, raise FunctionError if this function is the reason."""
+    """Raise FunctionError if ``function`` cannot be pickled, to find out why a job could not be."""
     try:
         pickle_functions(Job(function, max))
     except errors.FunctionError as error:
-        if error.__cause__ is not None:  # its context is the job's error, which says the same
+        # Hide the exception's context, which is the job's pickling error and says the same thing.
+        if error.__cause__ is not None:
             object.__setattr__(error.__cause__, "__suppress_context__", True)
         text = name_cells(name + str(error).removeprefix("map"))
         raise errors.FunctionError(text) from error.__cause__
 
 
 def _describe(failure: Failure, cause: BaseException | None) -> str:
-    """Return the message, with its node and attempt only if the machine can be the reason. The
-    history and the dashboard always have them."""
+    """Return the failure's message, naming node and attempt only if the machine could be the cause.
+
+    The job history and the dashboard always show these details.
+    """
     lacks_resource = isinstance(cause, (OSError, ImportError, MemoryError))
     if lacks_resource or failure.kind in _FAILURES_OF_WORKERS or shows_everything():
         return failure.message
@@ -57,10 +62,12 @@ def _describe(failure: Failure, cause: BaseException | None) -> str:
 def _unpickle_cause(failure: Failure) -> BaseException | None:
     if not failure.exception:
         return None
-    from map_reduce.util.secret_values import reveal  # late: only a failed job needs it
+    # Imported lazily, because only a failed job needs it.
+    from map_reduce.util.secret_values import reveal
 
     try:
         cause = unpickle(reveal(failure.exception))
-    except Exception:  # noqa: BLE001  # unpickling runs the user's class; the message is enough
+    except Exception:  # noqa: BLE001
+        # Unpickling runs the user's code, which can raise anything. The message alone is enough.
         return None
     return cause if isinstance(cause, BaseException) else None

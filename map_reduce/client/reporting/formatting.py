@@ -1,4 +1,4 @@
-"""Formats values for the messages and tables that people read."""
+"""Formats values for user-facing messages and tables."""
 
 from __future__ import annotations
 
@@ -14,24 +14,27 @@ SHORT_ID_LENGTH = 8
 
 
 def short_id(job_id: str) -> str:
-    """Return the beginning of an id, long enough for people to distinguish jobs."""
+    """Return a prefix of a job id that is long enough to distinguish jobs."""
     return job_id[:SHORT_ID_LENGTH]
 
 
 def format_cluster(cluster_id: str) -> str:
-    """Return the name of a cluster: the one that people gave it, or the beginning of its id."""
+    """Return a cluster's display name: its user-defined name, or a prefix of its random id."""
     is_random = re.fullmatch("[0-9a-f]{16,}", cluster_id)
     return f"cluster {short_id(cluster_id) if is_random else printable(cluster_id)}"
 
 
 def printable(text: str) -> str:
-    """Replace characters that could move a terminal's cursor, because others choose the names of
-    jobs."""
+    """Replace unprintable characters with "?".
+
+    Other users choose strings such as job names, which must not be able to move the terminal's
+    cursor.
+    """
     return "".join(character if character.isprintable() else "?" for character in text)
 
 
 def address_column_width(members: Iterable[Member]) -> int:
-    """Return the width of the column for these addresses; names of pods, for example, are long."""
+    """Return a column width that fits all addresses, including long ones such as pod names."""
     return max([20, *(len(str(member)) for member in members)]) + 2
 
 
@@ -45,11 +48,11 @@ def format_gpu_wait(job_id: str, flags: str) -> str:
 
 
 def format_missing_nodes(waiting_for: Iterable[object], answering: Collection[str]) -> str:
-    """Return the nodes that a job waits for, as text.
+    """Format the list of nodes that a job is waiting for.
 
-    Each is named by the last address that is known. It can have moved since: if it was followed
-    there by another node, which is one of ``answering``, or by another missing one, the text says
-    so.
+    Each node is identified by its last known address, which it might have left since. If another
+    node has used that address, whether one in ``answering`` or another missing node, the result
+    says that the node "was at" the address.
     """
     names = []
     for address, count in Counter(map(str, waiting_for)).items():
@@ -61,12 +64,13 @@ def format_missing_nodes(waiting_for: Iterable[object], answering: Collection[st
 
 
 def format_phase(phase: str) -> str:
-    """Return a phase as people read it."""
+    """Return the user-facing name of a job phase."""
     return "waiting" if phase == "watched" else phase
 
 
 def format_size(size_bytes: float) -> str:
-    """Return a size with three digits and a decimal unit."""
+    """Format a size in bytes with three significant digits and a decimal unit, such as "1.23
+    MB"."""
     for unit in ("B", "kB", "MB", "GB"):
         if size_bytes < 999.5:
             return f"{size_bytes:.3g} {unit}"
@@ -75,12 +79,12 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_duration(time_s: float) -> str:
-    """Return milliseconds below one second, whole seconds from 100 s on."""
+    """Format a duration: in milliseconds below one second, and in whole seconds from 100 s."""
     if time_s < 0.9995:
         return f"{time_s * 1000:.3g} ms"
     return f"{time_s:.3g} s" if time_s < 99.95 else f"{time_s:,.0f} s"
 
 
 def format_timestamp(at_s: float) -> str:
-    """Return a time since 1970 on the user's clock."""
+    """Format a Unix timestamp in local time."""
     return datetime.fromtimestamp(at_s).strftime("%Y-%m-%d %H:%M")

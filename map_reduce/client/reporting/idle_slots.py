@@ -1,8 +1,8 @@
-"""Warns if a rule against dividing tasks leaves most slots idle.
+"""Warns the user if most slots are idle because a job's tasks cannot be divided.
 
-``client/pipeline/planning/task_division.py`` has the rules for pipelines, and
-:func:`find_job_reason` those for the jobs of ``startup``. :class:`IdleWatch` reads the progress
-that a waiting script polls, and has no clock of its own.
+The rules that prevent division are in ``client/pipeline/planning/task_division.py`` for pipelines,
+and in :func:`find_job_reason` for ``startup`` jobs. :class:`IdleWatch` uses the progress that the
+waiting script already polls, and has no clock of its own.
 """
 
 from __future__ import annotations
@@ -16,29 +16,35 @@ from map_reduce.messages.work import HEAVY_S
 from map_reduce.session.cluster import Session
 
 SAMPLE_S = 2.5
-"""The time between two samples of the progress. Two idle samples in a row cause the warning."""
+"""Interval between progress samples. Two consecutive idle samples trigger the warning."""
 
 LEFT_S_MIN, LEFT_SHARE_MIN = 2.0, 0.2
-"""A stage is nearly finished if it needs less than this time, or this fraction of the time so
-far."""
+"""Minimum remaining time for a warning, in seconds and as a fraction of the elapsed time.
+
+Below either limit, the stage is considered nearly finished.
+"""
 
 RECORD_S_MIN, RECORD_S_MAX = 1e-5, 2 * HEAVY_S
-"""The time per record at which dividing helps. Faster work is mostly reading, which each part would
-repeat, and slower records are shared in any case."""
+"""Range of the time per record in which dividing a task helps.
+
+Faster tasks spend most of their time reading, which each part would repeat. Slower records are
+distributed among the workers anyway.
+"""
 
 PASS_OPTION = "pass options=Options(divide_by_time=True)"
 
 
 class Reason(NamedTuple):
-    """Why tasks are not divided, and how the user can change that."""
+    """The reason why a job's tasks are not divided, and how the user can change that."""
 
     cause: str
     remedy: str
 
 
 def find_job_reason(job: Job, progress: Progress) -> Reason | None:
-    """Return why the map tasks of a job of ``startup`` are not divided, or None if they are."""
-    from map_reduce.execution.functions import reducers_show_borders  # late: for a quick start
+    """Return why a ``startup`` job's map tasks are not divided, or None if they are."""
+    # Imported lazily, to keep startup fast.
+    from map_reduce.execution.functions import reducers_show_borders
 
     if progress.map_tasks_total == 1 and not (job.sort or job.options.cache):
         return Reason(
@@ -59,12 +65,13 @@ def find_job_reason(job: Job, progress: Progress) -> Reason | None:
 
 
 class IdleWatch:
-    """Decides when to warn about one job.
+    """Monitors one job's progress, and decides when to warn about idle slots.
 
     Args:
         slots: the number of slots when the job was submitted.
-        find_reason: returns why the tasks that are running are not divided.
-        count_free_slots: queries the nodes, so it is only called just before a warning.
+        find_reason: returns why the running tasks are not divided.
+        count_free_slots: returns the number of free slots. It queries the nodes, so it is only
+            called just before a warning.
     """
 
     def __init__(
@@ -81,7 +88,7 @@ class IdleWatch:
         self._was_idle = False
 
     def check(self, progress: Progress) -> str:
-        """Record the job's progress. Returns the warning if it is due, and otherwise ""."""
+        """Record the job's progress, and return a warning if one is due, or else ""."""
         interval_s = progress.elapsed_s - self._sampled_s
         if interval_s < SAMPLE_S:
             return ""
@@ -117,7 +124,7 @@ def watch_idle_slots(
     slots: int,
     find_reason: Callable[[Progress], Reason | None],
 ) -> IdleWatch | None:
-    """Return the watch for a job, or None if the idle slots are intended or have no remedy."""
+    """Return an :class:`IdleWatch` for a job, or None if idle slots are intended or unavoidable."""
     has_limit = options.workers_per_node or options.gpus_per_worker
     if has_limit or session.inline or session.uses_engine or not session.can_pass_options:
         return None

@@ -1,4 +1,4 @@
-"""Words the errors of a loop over results, for ``server.map`` and for pipelines."""
+"""Translates errors raised while iterating over the results of ``server.map`` or a pipeline."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ T = TypeVar("T")
 
 
 def while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:
-    """Yield the results of a run that ends with the server, and say so if it has."""
+    """Yield the results, and raise a helpful error if the run fails because its server is
+    closed."""
     try:
         with ShortTraceback():
             yield from results

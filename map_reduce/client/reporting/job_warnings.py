@@ -1,4 +1,4 @@
-"""Lists the warnings of a job, and words the one about what it has skipped."""
+"""Lists a job's warnings, and builds the warning about its skipped records."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _OPENINGS = {
 
 
 def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str, str]]:
-    """Return the subject and text of all warnings of a job.
+    """Return the subject and message of each of a job's warnings.
 
     Args:
-        flags: those with which a command reaches the job's cluster.
+        flags: the command-line flags that select the job's cluster.
     """
     if not (tally.records_skipped or tally.keys_skipped):
         return list(tally.warnings)
@@ -39,7 +39,10 @@ def list_warnings(job_id: str, tally: Tally, flags: str = "") -> list[tuple[str,
 
 
 def left_out_subject(job_id: str) -> str:
-    """Return a subject of its own for each job, because a run can read the results of others."""
+    """Return the subject of a job's warning about skipped records.
+
+    It includes the job id, because one run can read the results of other jobs.
+    """
     return f"left out by {job_id}"
 
 
@@ -63,7 +66,8 @@ def _describe_unread_files(tally: Tally) -> str:
     rule = "An unreadable file counts as only one record"
     if share := tally.unread_share:
         return f"{rule}: at least {100 * share:.3g} % of the input's bytes are missing. "
-    # A store tells no size for a forbidden file that is named in full.
+    # A remote store reports no size for an explicitly named file that we have no permission to
+    # read.
     is_file = any(bad.kind == "InputUnreadableError" and not bad.record for bad in tally.skipped)
     return f"{rule}, whatever its size. " if is_file else ""
 
@@ -80,9 +84,10 @@ def _describe_lost_items(tally: Tally) -> str:
 
 
 def _describe_most_frequent(tally: Tally) -> str:
-    """Name the most frequent class of errors, with its most frequent text among those kept."""
+    """Describe the most frequent error type, with its most common message among the examples."""
     causes = (error for error in tally.errors if error[0] != EQUAL_ITEM_ERROR)
-    kind, count = next(causes, ("", 0))  # earlier releases stored none
+    # Jobs from earlier releases have no error counts.
+    kind, count = next(causes, ("", 0))
     examples = [bad for bad in tally.skipped if (bad.kind or kind) == kind]
     times = "once" if count == 1 else f"{count:,} times"
     opening = "The most frequent error is" + (f" {kind} ({times})," if kind else "")

@@ -1,8 +1,7 @@
-"""Displays a job that is the value of a notebook cell.
+"""Renders a job that is the value of a notebook cell.
 
-The display shows live progress, and then the results or the failure. It uses no widgets and no
-styles of its own. So it looks like the notebook, in light and dark, and is still there when a
-saved notebook is opened.
+The output shows live progress, followed by the results or the failure. It uses no widgets or custom
+styles, so it matches both light and dark themes, and is preserved in a saved notebook.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from map_reduce.messages import ENDED, JobStatus
 from map_reduce.writers.columns import PIPELINE, ColumnUnion, name_columns, split_item
 
 ROWS_MAX = 10
-"""Results in the table of a job."""
+"""Maximum number of results to show in a job's table."""
 
 
 CELL_CHARACTERS_MAX = 200
@@ -35,13 +34,14 @@ _READABLE = (str, date, Decimal)
 
 
 class JobCard:
-    """The display below a cell whose value is a job.
+    """The output of a notebook cell whose value is a job.
 
     Args:
-        text: shown if there is no HTML.
+        text: the plain-text fallback for front ends that cannot show HTML.
         get_status: returns the job's status. Raises MapReduceError.
-        results: returns the first results of an ended job. Raises MapReduceError.
-        columns: the headings, if the results are tuples. Without any, the results name them.
+        results: returns the first results of a finished job. Raises MapReduceError.
+        columns: the column headings, if the results are tuples. If empty, the headings are derived
+            from the results.
     """
 
     def __init__(
@@ -59,10 +59,11 @@ class JobCard:
         self._columns = columns
 
     def show(self) -> None:
-        """Show the job and, while it runs, keep the display up to date.
+        """Display the job, and keep updating the output while the job is running.
 
         Raises:
-            NotImplementedError: this is no notebook; IPython then displays the job in another way.
+            NotImplementedError: this process is not a notebook kernel. IPython then falls back to
+                another representation.
         """
         display = get_notebook_display()
         if display is None:
@@ -84,11 +85,12 @@ class JobCard:
         return {"text/html": html, "text/plain": self._text}
 
     def html(self) -> tuple[str, bool]:
-        """Return the HTML, and whether it will change."""
+        """Return the job's HTML, and whether the job is still running."""
         name = f"<b>{escape(self._name)}</b>"
         try:
             status = self._get_status()
-        except MapReduceError as error:  # the job was released, or no node answers
+        except MapReduceError as error:
+            # The job was released, or no node is reachable.
             return f"<div>{name}: {escape(str(error))}</div>", False
         progress = status.progress
         if progress.phase not in ENDED:
@@ -112,14 +114,15 @@ class JobCard:
         try:
             rows = [*islice(self._results(status), ROWS_MAX + 1)]
             columns, rows = (self._columns, rows) if self._columns else split_into_columns(rows)
-        except MapReduceError:  # the job was released just now, or its items make no table
+        except MapReduceError:
+            # The job has just been released, or its items cannot be shown as a table.
             return ""
         more = "<div>… and more</div>" if len(rows) > ROWS_MAX else ""
         return table_html(columns, rows[:ROWS_MAX]) + more
 
 
 def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
-    """Return the names of the columns that a saved table would have, and its rows."""
+    """Return the column names and rows that the items would have in a saved table."""
     union = ColumnUnion()
     rows = [union.add(split_item(item)) for item in items]
     named = name_columns(union.columns, PIPELINE)
@@ -127,7 +130,7 @@ def split_into_columns(items: Iterable[Any]) -> tuple[Sequence[str], list[Any]]:
 
 
 def table_html(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
-    """Return a table, or nothing if there are no rows."""
+    """Return an HTML table, or "" if there are no rows."""
     head = "".join(f"<th>{escape(column)}</th>" for column in columns)
     cells = ("".join(f"<td>{_format_cell(value)}</td>" for value in row) for row in rows)
     body = "".join(f"<tr>{row}</tr>" for row in cells)

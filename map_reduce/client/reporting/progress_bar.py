@@ -1,4 +1,4 @@
-"""Shows a job's progress bar and notices, on a terminal or below a notebook's cell."""
+"""Shows a job's progress bar and notices, in a terminal or a notebook."""
 
 from __future__ import annotations
 
@@ -17,43 +17,47 @@ from map_reduce.messages.jobs import ItemProgress, JobStatus, Progress
 from map_reduce.util.plurals import format_count
 
 BAR_DELAY_S = 0.4
-"""Jobs shorter than this show no bar."""
+"""Delay before the progress bar appears, so that short jobs show none."""
 
 REDRAW_S_MIN = 0.05
 
 COLUMNS = 79
-"""The length of a line if standard error is no terminal."""
+"""Width of the progress line if standard error is not a terminal."""
 
 LINE_FORMAT = "{desc:<42} |{bar:12}| {unit}"
-"""The counts, the bar and the step's name. tqdm cuts a long line, so the counts come first."""
+"""Layout of the progress line: counts, bar, step name. Counts come first, as tqdm truncates."""
 
 
 class ProgressBar:
-    """A progress bar on standard error or below a notebook's cell; elsewhere only on request.
+    """A progress bar on standard error, or in the output of a notebook cell.
 
     Args:
-        shown: None shows it on terminals and in notebooks.
-        told: the kinds of failures that earlier bars of the run have shown. It adds to them.
+        shown: whether to show the bar. If None, it is shown only in terminals and notebooks.
+        told: the kinds of failure that the run's earlier bars have reported. This bar adds to the
+            set.
 
     Attributes:
-        is_shown: whether a bar appears once the job has taken long enough.
+        is_shown: whether the bar will appear once the job has run long enough.
     """
 
     def __init__(self, name: str, shown: bool | None, told: set[str] | None = None) -> None:
         self._told = set() if told is None else told
         self._name = name
-        out = sys.stderr  # None if it was closed
+        # sys.stderr is None if standard error was closed.
+        out = sys.stderr
         self._display = get_notebook_display()
         self._is_terminal = out is not None and out.isatty()
         by_default = self._display is not None or self._is_terminal
         self.is_shown = out is not None and (by_default if shown is None else shown)
-        self._bar: Any = None  # that of tqdm, or the output of a cell
-        self._line = ""  # as tqdm last formatted it
+        # Either a tqdm bar, or the display handle of a notebook cell.
+        self._bar: Any = None
+        # The progress line that tqdm formatted most recently.
+        self._line = ""
         self._drawn_s = 0.0
         self._calls = 0
 
     def is_due(self, elapsed_s: float) -> bool:
-        """Whether a job that has taken this long has a bar."""
+        """Return whether the bar should be visible after ``elapsed_s`` seconds."""
         return self.is_shown and elapsed_s >= BAR_DELAY_S
 
     def show(self, progress: Progress) -> None:
@@ -61,7 +65,8 @@ class ProgressBar:
             self._calls = max(self._calls, progress.calls.started)
         if self._bar is None and not self.is_due(progress.elapsed_s):
             return
-        if progress.items is None and progress.records:  # it is between two stages
+        # Skip the update while the job is between two stages.
+        if progress.items is None and progress.records:
             return
         if (now_s := time.monotonic()) - self._drawn_s < REDRAW_S_MIN:
             return
@@ -78,7 +83,8 @@ class ProgressBar:
             return
         text, fraction, name = _describe(self._name, progress)
         if self._bar is None:
-            from tqdm import tqdm  # most jobs in scripts and services show no bar
+            # Imported lazily, because most jobs in scripts and services show no bar.
+            from tqdm import tqdm
 
             self._bar = tqdm(
                 total=1,
@@ -110,14 +116,14 @@ class ProgressBar:
     def summarize(
         self, job: JobStatus | PastJob, time_s: float, noun: str, rows: int | None = None
     ) -> None:
-        """Print the summary of a run that has ended, if it had a bar or has made calls."""
+        """Print a finished run's summary, if the run was long enough for a bar or made calls."""
         if self.is_due(time_s) or (self.is_shown and job.figures.calls_started):
             from map_reduce.client.reporting.summary import RunSummary
 
             print_line(RunSummary.of(job, time_s, rows).describe(noun, is_done=job.failure is None))
 
     def make_room(self) -> None:
-        """Erase the bar from the terminal until it is shown again, since the script may print."""
+        """Erase the bar from the terminal until the next redraw, so that the script can print."""
         if self._line:
             with self._bar.get_lock():
                 self._bar.clear()
@@ -125,8 +131,9 @@ class ProgressBar:
                 self._bar.disable = True
 
     def restore(self) -> None:
-        """Redraw an erased bar before a wait. This reuses the last line, as formatting is slow."""
-        # While another thread waits, the main thread can be printing.
+        """Redraw an erased bar before waiting. Formatting is slow, so the last line is reused."""
+        # Only the main thread redraws the bar, because it could be printing while another thread
+        # waits.
         is_main_thread = threading.current_thread() is threading.main_thread()
         if self._line and self._is_terminal and self._bar.disable and is_main_thread:
             self._draw()
@@ -137,43 +144,48 @@ class ProgressBar:
     def __exit__(self, kind: object, *_: object) -> None:
         if self._bar is not None:
             if self._display is None:
-                self._bar.disable = False  # tqdm does not close a disabled bar
+                # tqdm does not close a disabled bar.
+                self._bar.disable = False
                 self._bar.close()
             else:
                 self._bar.update({"text/html": "", "text/plain": ""}, raw=True)
             self._bar = None
             self._line = ""
-            if kind is KeyboardInterrupt and self._calls:  # nobody waits for the final count
+            # After Ctrl-C, the script does not wait for the final call count, so this is a lower
+            # bound.
+            if kind is KeyboardInterrupt and self._calls:
                 print_line(f"Interrupted after at least {format_count(self._calls, 'call')}")
 
 
 def print_line(text: str) -> None:
-    """Print a line that stays when the bars are removed, unless it is empty."""
+    """Print a permanent line above any progress bars. Do nothing if ``text`` is empty."""
     if not text:
         return
-    if (display := get_notebook_display()) is not None:  # a notebook shows standard error in red
+    # Avoid standard error in notebooks, which show it in red.
+    if (display := get_notebook_display()) is not None:
         display({"text/plain": text}, raw=True)
     elif sys.stderr is not None:
-        # A stream that is closed, or cannot encode an item, must not end the run.
+        # A closed stream or an encoding error must not abort the run.
         with suppress(OSError, ValueError), above_bars(sys.stderr):
             print(text, file=sys.stderr, flush=True)
 
 
 def print_notice(text: str) -> None:
-    """Tell the user something that needs no warning."""
+    """Print an informational message for the user."""
     print_line(f"map-reduce: {text}")
 
 
 def above_bars(stream: TextIO) -> AbstractContextManager[object]:
-    """Remove all bars for the block, also those of the user, and draw them below its output."""
+    """Hide all tqdm bars during the block, including the user's, and redraw them afterwards."""
     bars: Any = getattr(sys.modules.get("tqdm"), "tqdm", None)
-    # Only a bar may create tqdm's lock, after which multiprocessing.set_start_method() fails.
+    # Do not create tqdm's lock unless a bar exists, because multiprocessing.set_start_method()
+    # fails once the lock has been created.
     has_bars = getattr(bars, "_instances", None)
     return bars.external_write_mode(file=stream) if has_bars else nullcontext()
 
 
 def get_notebook_display() -> Callable[..., Any] | None:
-    """Return IPython's ``display`` if this process is a notebook's kernel, else None."""
+    """Return IPython's ``display`` function if this process is a notebook kernel, or else None."""
     ipython = sys.modules.get("IPython")
     shell = None if ipython is None else ipython.get_ipython()
     if ipython is None or getattr(shell, "kernel", None) is None:
@@ -183,20 +195,21 @@ def get_notebook_display() -> Callable[..., Any] | None:
 
 
 def escape(text: str) -> str:
-    """Return the text as HTML."""
-    import html  # few scripts run in a notebook
+    """Escape a string for use in HTML."""
+    # Imported lazily, because few scripts run in a notebook.
+    import html
 
     return html.escape(text)
 
 
 def bar_html(name: str, progress: Progress) -> str:
-    """Return the bar as HTML."""
+    """Render the progress bar as HTML."""
     text, fraction, name = _describe(name, progress)
     return f'<div>{text} <progress max="1" value="{fraction:.3f}"></progress> {escape(name)}</div>'
 
 
 def format_counts(progress: Progress) -> str:
-    """Return "103/200, 11 failed", or "103 done" if the total is unknown."""
+    """Format the item counts, as in "103/200, 11 failed", or "103 done" if the total is unknown."""
     items = _find_items(progress)
     text = f"{items.done:,}/{items.total:,}" if items.total else f"{items.done:,} done"
     if failed := items.failures.count:
@@ -211,8 +224,10 @@ def _find_items(progress: Progress) -> ItemProgress:
 
 
 def _describe(name: str, progress: Progress) -> tuple[str, float, str]:
-    """Return the text, the share that is done and the name, all for the stage that runs. Its pace
-    says nothing about the next one."""
+    """Return the status text, completed fraction and name of the current stage.
+
+    Later stages are not included, because this stage's throughput does not predict theirs.
+    """
     items = _find_items(progress)
     stage = current_stage(list_stages(progress))
     fraction = (stage or progress).fraction
@@ -225,7 +240,9 @@ def _describe(name: str, progress: Progress) -> tuple[str, float, str]:
         fraction = items.done / items.total
     if progress.phase == "map" and items.done and elapsed_s:
         per_s = items.done / elapsed_s
-        if left_s and items.done < items.total:  # in this pace, the cache's answers do not count
+        # Derive the rate from the estimated remaining time, so that cached results do not inflate
+        # it.
+        if left_s and items.done < items.total:
             per_s = (items.total - items.done) / left_s
         parts.append(f"{format_roughly(per_s)}/s")
     if left_s is None:

@@ -10,11 +10,11 @@ from map_reduce.client.reporting.formatting import format_duration, format_size,
 COLUMNS = ("stage", "state", "tasks", "records in", "items out", "shuffled", "time", "steps")
 
 TEXT_COLUMNS = ("state", "steps")
-"""All other columns hold numbers, which are aligned to the right."""
+"""The left-aligned columns of the stage table. All others hold right-aligned numbers."""
 
 
 def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
-    """Return a text for each of the ``COLUMNS``. It is empty if there is nothing to count yet."""
+    """Return a stage's cells for ``COLUMNS``. A cell is empty if it has no value yet."""
     has_run = stage.state not in ("waiting", "skipped", NOT_RUN)
     is_done = stage.state == "done"
     tasks = f"{stage.tasks_done:,}" + ("" if is_done else f" of {stage.tasks_total:,}")
@@ -32,12 +32,12 @@ def format_stage_cells(stage: StageInfo) -> tuple[str, ...]:
 
 
 def format_stage_lines(stages: Sequence[StageInfo]) -> list[str]:
-    """Return the lines of a table, with its heading."""
+    """Return the lines of the stage table, including its header."""
     return align_columns([COLUMNS, *map(format_stage_cells, list_shown(stages))], TEXT_COLUMNS)
 
 
 def align_columns(rows: Sequence[Sequence[str]], text_columns: Sequence[str]) -> list[str]:
-    """Return a line for each row. The first row has the names of the columns."""
+    """Format each row as a line with aligned columns. The first row holds the column names."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return [
         "  ".join(

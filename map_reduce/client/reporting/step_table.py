@@ -1,4 +1,4 @@
-"""Shows what each step of a pipeline has done and cost, for terminals and the dashboard."""
+"""Formats the item counts and time of each pipeline step, for terminals and the dashboard."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ from map_reduce.client.reporting.stage_table import align_columns
 from map_reduce.messages.tally import OTHER_STEPS, StepFigures
 
 SAMPLED_S_MIN = 0.5
-"""If workers were sampled for less time, no share is shown, because it would be a guess."""
+"""Minimum total sampled time for showing each step's percentage. With less, it is unreliable."""
 
 COLUMNS = ("step", "items in", "items out", "time", "share", "name")
 
 
 class StepInfo(msgspec.Struct, frozen=True):
-    """One step of a pipeline, over all its tasks and stages.
+    """Statistics for one step of a pipeline, summed over all tasks and stages.
 
     Attributes:
-        number: as in the text of the pipeline; None for reading, writing and the library's work.
-        name: such as "filter(is_paid) at job.py:12".
-        items_in, items_out: the items that it has taken and given in this run, so without those
-            whose results came from the cache; None if there is no such number.
-        time_s: the time that workers have spent in it, waiting included. It is sampled.
-        share: its part of the time of all steps, 0 … 1; None if the run was too short to tell.
+        number: the step's number in the printed pipeline, or None for reading, writing and the
+            library's own work.
+        name: the step's description, such as "filter(is_paid) at job.py:12".
+        items_in, items_out: the number of items that the step consumed and produced in this run,
+            excluding items whose results came from the cache. None if the count is not available.
+        time_s: the time that workers spent in the step, including waits. It is measured by
+            sampling.
+        share: the step's fraction of the total time of all steps, from 0 to 1. None if the run was
+            too short to measure it.
     """
 
     number: int | None
@@ -37,7 +40,7 @@ class StepInfo(msgspec.Struct, frozen=True):
 
 
 def list_steps(steps: Sequence[StepFigures]) -> tuple[StepInfo, ...]:
-    """Return the steps of a tally. The library's own work is listed only if it has taken time."""
+    """Convert a tally's steps to :class:`StepInfo`, omitting library overhead that took no time."""
     total_s = sum(step.seconds for step in steps)
     is_measured = total_s >= SAMPLED_S_MIN
     return tuple(
@@ -55,7 +58,7 @@ def list_steps(steps: Sequence[StepFigures]) -> tuple[StepInfo, ...]:
 
 
 def format_step_cells(step: StepInfo) -> tuple[str, ...]:
-    """Return a text for each of the ``COLUMNS``."""
+    """Return a step's cells for ``COLUMNS``."""
     return (
         "" if step.number is None else str(step.number),
         "" if step.items_in is None else f"{step.items_in:,}",
@@ -67,7 +70,7 @@ def format_step_cells(step: StepInfo) -> tuple[str, ...]:
 
 
 def describe_gaps(steps: Sequence[StepInfo], *, has_reused: bool) -> list[str]:
-    """Return sentences on what the table of these steps lacks."""
+    """Return footnotes that explain which data is missing from the step table."""
     gaps = ["work that came from the cache is not counted"] if has_reused and steps else []
     if steps and steps[0].share is None:
         gaps.append("the tasks were too short to measure the time of each step")
@@ -75,7 +78,7 @@ def describe_gaps(steps: Sequence[StepInfo], *, has_reused: bool) -> list[str]:
 
 
 def format_step_lines(steps: Sequence[StepInfo], *, has_reused: bool) -> list[str]:
-    """Return the lines of a table, with its heading; none if there are no steps."""
+    """Return the lines of the step table, including its header, or [] if there are no steps."""
     if not steps:
         return []
     rows = [COLUMNS, *map(format_step_cells, steps)]

@@ -1,4 +1,4 @@
-"""Words the line that a run leaves in place of its progress bar."""
+"""Formats the summary line that replaces a run's progress bar."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from map_reduce.util.plurals import format_count
 
 
 class RunSummary(NamedTuple):
-    """The user's work in a run. The engine's metrics are in ``JobReport``.
+    """The totals that a run's summary line shows. ``JobReport`` has the detailed metrics.
 
     Attributes:
-        rows: the number of input rows, unless the caller counts others, such as the saved rows.
-        calls: those of functions with limits, retries included.
-        reused: the rows whose answers (in a run without calls: outputs) came from the cache.
-        failed: rows and keys, with all rows of a batch that has failed as a whole.
+        rows: the number of input rows, unless the caller passes another count, such as saved rows.
+        calls: the number of calls to functions with call limits, including retries.
+        reused: the number of rows whose call results came from the cache. In a run without calls,
+            the number of rows whose outputs did.
+        failed: the number of failed rows and keys. If a whole batch failed, all its rows are
+            counted.
     """
 
     rows: int = 0
@@ -31,7 +33,7 @@ class RunSummary(NamedTuple):
     def of(cls, job: JobStatus | PastJob, time_s: float, rows: int | None = None) -> RunSummary:
         figures = job.figures
         rows = job.progress.records if rows is None else rows
-        # Each stage counts the records that it has reused.
+        # Every stage counts its reused records, so their sum can exceed the number of rows.
         reused = figures.items_reused if figures.calls_needed else min(rows, figures.records_reused)
         failed = job.tally.records_skipped + job.tally.keys_skipped + job.tally.extra_failed
         return cls(rows, time_s, figures.calls_started, reused, failed)
@@ -40,11 +42,16 @@ class RunSummary(NamedTuple):
         return RunSummary(*map(operator.add, self, other))
 
     def describe(self, noun: str = "input row", *, is_done: bool = True) -> str:
-        """Return "200 items in 78 s: 198 calls, 2 from the cache, 11 failed". A run that is not
-        done has its error, so it only says what it has paid; "" if nothing."""
+        """Return a line such as "200 items in 78 s: 198 calls, 2 from the cache, 11 failed".
+
+        An unsuccessful run already reports an error, so its line gives only the time and the number
+        of calls, and is empty if there were no calls.
+        """
         time = format_time(self.time_s)
         calls = format_count(self.calls, "call")
-        if not is_done:  # workers are stopped before they report their last calls
+        # The count is a lower bound, because workers are stopped before they report their last
+        # calls.
+        if not is_done:
             return f"Stopped after {time} and at least {calls}" if self.calls else ""
         parts = (
             self.calls and calls,

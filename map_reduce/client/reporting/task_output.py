@@ -1,10 +1,12 @@
-"""Shows the lines that tasks print, log and warn, as they arrive.
+"""Shows the printed lines, log records and warnings of tasks as they are received.
 
-Lines have labels for people, and are unchanged in pipes and files. A task can run more than
-once, and then writes the same lines again. So a line is left out if an earlier attempt has
-written the same one at the same position. In a labelled line, numbers can differ, such as times
-and process ids. Lines from a cluster are fetched on request (``client/history/logs.py``), except
-those of a ``Pool``. Log records go to the script's handlers (``worker_logs.py``).
+In terminals and notebooks, each line is labelled with its task. In pipes and files, lines are
+written unchanged. A task can run more than once and repeat its output, so a line is omitted if an
+earlier attempt wrote the same line at the same position. For labelled lines, the comparison ignores
+numbers, such as times and process ids.
+
+Output from a cluster is only fetched on request (``client/history/logs.py``), except for the output
+of a ``Pool``. Log records are passed to the script's handlers (``worker_logs.py``).
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ log = logging.getLogger("map_reduce.client.task_output")
 
 
 EXACT_LINES_MAX = 1 << 22
-"""The limit of compared lines for unlabelled output, and for all tasks together."""
+"""Maximum number of lines to deduplicate, both per task for unlabelled output and in total."""
 
 TASKS_MAX = 10_000
 
 COMPARED_LINES_MAX = 10_000
-"""Lines of a task that are compared with those of its later attempts."""
+"""Maximum number of labelled lines per task that are compared with later attempts' lines."""
 
 _CURSOR_UP = "\x1b[A"
 
@@ -46,27 +48,30 @@ _DIGITS = re.compile(r"\d+")
 
 
 def write_bytes(stream: TextIO, data: bytes) -> None:
-    """Write the output of tasks, whose text is UTF-8, in the stream's own encoding."""
+    """Write UTF-8 task output to a stream, converting it to the stream's encoding if possible."""
     if not isinstance(stream, io.TextIOWrapper):
         stream.write(data.decode("utf-8", "replace"))
         stream.flush()
         return
     if codecs.lookup(stream.encoding).name != "utf-8":
-        with suppress(UnicodeError):  # binary output, or text that the encoding lacks
+        # If the output is binary, or the stream's encoding cannot represent it, write the raw
+        # bytes.
+        with suppress(UnicodeError):
             stream.write(data.decode())
             data = b""
     stream.flush()
     rest = memoryview(data)
-    while rest:  # an unbuffered stream can take only a part
+    # An unbuffered stream can accept only part of the data in one write.
+    while rest:
         rest = rest[stream.buffer.write(rest) or 0 :]
     stream.buffer.flush()
 
 
 class DuplicateLineFilter:
-    """Leaves out lines that another attempt at the same task has already written.
+    """Filters out lines that another attempt at the same task has already written.
 
     Args:
-        exact: whether lines that differ only in numbers count as different.
+        exact: whether lines that differ only in their numbers are considered different.
     """
 
     def __init__(self, exact: bool = False) -> None:
@@ -76,7 +81,7 @@ class DuplicateLineFilter:
         self._positions = 0
 
     def of(self, job_id: str, lines: Sequence[WrittenLine]) -> list[WrittenLine]:
-        """Return the lines that are not repetitions."""
+        """Return the lines that are not duplicates."""
         return [line for line in lines if self._is_new(job_id, line)]
 
     def _is_new(self, job_id: str, line: WrittenLine) -> bool:
@@ -88,7 +93,8 @@ class DuplicateLineFilter:
         if line.place < len(hashes):
             return hashes[line.place] != line_hash
         self._positions += line.place + 1 - len(hashes)
-        hashes.extend([0] * (line.place - len(hashes)))  # for lines that were cut
+        # Add placeholders for lines that were dropped.
+        hashes.extend([0] * (line.place - len(hashes)))
         hashes.append(line_hash)
         while len(self._hashes) > TASKS_MAX or self._positions > EXACT_LINES_MAX:
             self._positions -= len(self._hashes.popitem(last=False)[1])
@@ -106,11 +112,10 @@ def task_label(line: WrittenLine) -> str:
 
 
 def tell_of_kept_lines(session: Session, job_id: str) -> None:
-    """Say once where printed lines are. A quiet server does so too, as they can be results."""
+    """Tell the user once how to see printed lines, even in quiet mode, as they can be results."""
     if "kept lines" not in session.notices:
-        from map_reduce.client.reporting.formatting import (
-            short_id,  # late: only clusters keep lines
-        )
+        # Imported lazily, because only clusters keep printed lines on their nodes.
+        from map_reduce.client.reporting.formatting import short_id
 
         session.notices.add("kept lines")
         print_notice(
@@ -120,12 +125,12 @@ def tell_of_kept_lines(session: Session, job_id: str) -> None:
 
 
 class LiveOutput:
-    """Shows the lines of tasks in this process.
+    """Writes the output of tasks to the script's streams and log handlers.
 
     Args:
-        to: the stream for labelled lines. None: the stream that the task wrote to, with labels only
-            on a terminal and in a notebook.
-        plain_loops: the ids of the loops whose lines get no labels there either.
+        to: the stream for labelled lines. If None, each line goes to the stream that the task wrote
+            it to, and is labelled only in terminals and notebooks.
+        plain_loops: the ids of loops whose lines are not labelled even in terminals and notebooks.
     """
 
     def __init__(self, to: TextIO | None, plain_loops: Container[str] = ()) -> None:
@@ -138,8 +143,9 @@ class LiveOutput:
         self._emitter: RecordEmitter | None = None
 
     def show(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
-        """Show some lines of one attempt, in order."""
-        if job_id in self._plain_loops:  # forks of the script would not import its modules again
+        """Show a batch of lines from one attempt, in order."""
+        # Hide output from imports, because forks of the script would not import its modules again.
+        if job_id in self._plain_loops:
             lines = [line for line in lines if line.phase != "load"]
         for are_records, group in groupby(lines, lambda line: line.record is not None):
             if are_records:
@@ -148,7 +154,8 @@ class LiveOutput:
                 self._print(job_id, [*group])
 
     def _emit(self, job_id: str, lines: Sequence[WrittenLine]) -> None:
-        from map_reduce.client.reporting.worker_logs import RecordEmitter  # late: few jobs log
+        # Imported lazily, because few jobs use logging.
+        from map_reduce.client.reporting.worker_logs import RecordEmitter
 
         with self._lock:
             emitter = self._emitter = self._emitter or RecordEmitter(to_streams=self._to is None)
@@ -165,7 +172,8 @@ class LiveOutput:
                     continue
                 try:
                     self._write(stream, job_id, [*group])
-                except (OSError, ValueError) as error:  # closed, or without a reader
+                except (OSError, ValueError) as error:
+                    # The stream is closed, or is a pipe without a reader.
                     self._broken.append(stream)
                     log.info("the output of tasks is no longer shown: %s", error)
 
@@ -176,7 +184,8 @@ class LiveOutput:
             new = self._unchanged.of(job_id, lines)
             write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
             return
-        # Such a line is one state of a task's own bar, which the next state would overwrite.
+        # A line that ends with "cursor up" is a frame of the task's own progress bar, which the
+        # next frame would overwrite.
         new = [one for one in self._labelled.of(job_id, lines) if not one.text.endswith(_CURSOR_UP)]
         with above_bars(stream):
             stream.write("".join(f"[{task_label(line)}] {line.text}\n" for line in new))

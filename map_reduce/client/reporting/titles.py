@@ -1,4 +1,4 @@
-"""Gives a job a title by which people find it in a list: its name, input and script."""
+"""Builds the title that identifies a job in job lists, from its name, input and script."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from map_reduce.messages import BlockText, FileTexts, Split, count_split_records
 from map_reduce.util.redaction import redact_links
 
 NAME_LENGTH_MAX, FILE_LENGTH_MAX = 80, 40
-"""Each part of a title is cut by itself, so that a long one does not push out the others."""
+"""Length limits for the parts of a title, so that one long part cannot crowd out the others."""
 
 
 def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] = ()) -> str:
-    """Return the title of a job of this script, from its name and its input.
+    """Return the title of a job that this script submits.
 
     Args:
-        source_names: those of a pipeline's inputs. Its name begins with the first one.
+        source_names: the names of a pipeline's inputs. The pipeline's name starts with the first
+            one.
     """
     data = _describe_input(splits)
     script = _script()
@@ -31,13 +32,13 @@ def make_title(name: str, splits: Sequence[Split], source_names: Sequence[str] =
 
 
 def _cut(text: str, length_max: int) -> str:
-    """Leave out the middle of a long text: the names of files often differ only at their end."""
+    """Shorten a long string in the middle, because file names often differ only at the end."""
     half = length_max // 2
     return text if len(text) <= length_max else f"{text[: half - 3]}...{text[-half:]}"
 
 
 def _shorten(name: str) -> str:
-    """Of a function inside others, keep the innermost name."""
+    """Return the innermost name in a nested function's qualified name."""
     names = [part for part in name.split(".<locals>.") if part != "<lambda>"]
     return names[-1] if names else "lambda"
 
@@ -60,7 +61,7 @@ def _path(split: Split) -> str:
 
 
 def _script() -> str:
-    """The file name of the running script; "" for a notebook, a prompt or an installed tool."""
+    """Return the running script's file name, or "" in a notebook, REPL or installed tool."""
     main = sys.modules.get("__main__")
     path = getattr(main, "__file__", None) or ""
     is_script = getattr(main, "__spec__", None) is None and path.endswith(".py")

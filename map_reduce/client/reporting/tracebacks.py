@@ -1,9 +1,9 @@
-"""Shows the user's errors without the library's frames.
+"""Removes the library's frames from the tracebacks of user errors.
 
 Terminals, pytest, notebooks and debuggers all read ``__traceback__``. So the frames are removed
-from the exception itself when it leaves the library, and no hook is needed. The frames that remain
-are the real ones, which a debugger can enter. Any other exception can be a fault of the library,
-and keeps all its frames.
+from the exception itself as it propagates out of the library, and no hook is needed. The remaining
+frames are real, so a debugger can inspect them. Any other exception could be a bug in the library,
+and keeps its full traceback.
 """
 
 from __future__ import annotations
@@ -25,22 +25,26 @@ T = TypeVar("T")
 USER_ERRORS = (UserCodeError, InputError, OutputError, ConfigError, CallLimitError)
 
 _PASSING_FUNCTIONS = ("call_public", "_get_result")
-"""The executor and ``Pool`` raise the function's own exception, which can have any type. It differs
-from a fault of the library in that it has no frame of the library below one of these."""
+"""Names of the library functions that re-raise a user function's exception.
+
+The executor and ``Pool`` raise the user's original exception, which can have any type. Unlike a bug
+in the library, it has no library frame below one of these functions.
+"""
 
 
 class WorkerTraceback(Exception):
-    """The cause of a future's exception: its traceback in the worker, as text."""
+    """The formatted traceback from a worker, attached as the cause of a future's exception."""
 
 
 def shows_everything() -> bool:
-    """Whether the user wants all frames, nodes and attempts."""
+    """Return whether the user has requested full tracebacks, including nodes and attempts."""
     return os.environ.get("MAP_REDUCE_TRACEBACK") == "full"
 
 
 def remove_library_frames(error: BaseException) -> None:
-    """Leave only the user's frames in an error and its causes."""
-    from map_reduce.execution.error_text import exception_chain, user_frames  # late: for errors
+    """Remove all but the user's frames from the tracebacks of an exception and its causes."""
+    # Imported lazily, because it is only needed after an error.
+    from map_reduce.execution.error_text import exception_chain, user_frames
 
     if shows_everything():
         return
@@ -52,31 +56,38 @@ def remove_library_frames(error: BaseException) -> None:
 
 
 class ShortTraceback:
-    """Surrounds the outermost code of the library, such as a generator that the user reads."""
+    """Context manager that removes the library's frames from user errors.
+
+    Use it around the outermost library code, such as a generator that the user iterates over.
+    """
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        __tracebackhide__ = True  # for pytest
+        # This variable hides the frame in pytest's tracebacks.
+        __tracebackhide__ = True
         if error is None:
             return
-        # After Ctrl-C, the frames would push what the run has paid off the screen.
+        # Shorten Ctrl-C tracebacks too, or they would push the count of paid calls off the screen.
         is_of_user = isinstance(error, (*USER_ERRORS, KeyboardInterrupt))
         innermost = ""
-        entry = error.__traceback__  # importing ``traceback`` would delay the start of workers
+        # Walk the frames by hand, because importing the traceback module would slow down worker
+        # startup.
+        entry = error.__traceback__
         while entry is not None:
             if entry.tb_frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
                 innermost = entry.tb_frame.f_code.co_name
             entry = entry.tb_next
         if is_of_user or innermost in _PASSING_FUNCTIONS:
             remove_library_frames(error)
-            if sys.version_info < (3, 11):  # it would put the former traceback back
+            # Before Python 3.11, the with statement would restore the original traceback.
+            if sys.version_info < (3, 11):
                 raise error
 
 
 def with_short_tracebacks(cls: type[T]) -> type[T]:
-    """Surround each public method of a class with :class:`ShortTraceback`."""
+    """Wrap each public method of a class in :class:`ShortTraceback`."""
     for name, member in vars(cls).items():
         if isinstance(member, FunctionType) and not name.startswith("_"):
             setattr(cls, name, with_short_traceback(member))
@@ -84,7 +95,7 @@ def with_short_tracebacks(cls: type[T]) -> type[T]:
 
 
 def with_short_traceback(method: Callable[P, T]) -> Callable[P, T]:
-    """Surround one method with :class:`ShortTraceback`."""
+    """Wrap a method in :class:`ShortTraceback`."""
 
     @wraps(method)
     def call_public(*arguments: P.args, **keywords: P.kwargs) -> T:
@@ -95,14 +106,15 @@ def with_short_traceback(method: Callable[P, T]) -> Callable[P, T]:
 
 
 def name_cells(text: str) -> str:
-    """Write ``In[8]`` for the file that IPython has made up for a cell.
+    """Replace IPython's generated file names for cells with names such as ``In[8]``.
 
-    Only messages get these names. In a step's label, they would change with each run of the cell,
-    and workers could not keep the functions that they have loaded.
+    Use this only for messages. In a step's label, the name would change every time the cell is run,
+    so workers could not reuse the functions that they have loaded.
     """
     try:
         find_name = sys.modules["IPython"].get_ipython().compile.format_code_name
-    except (KeyError, AttributeError):  # no IPython is running, or an old one
+    except (KeyError, AttributeError):
+        # IPython is not running, or is too old.
         return text
     for file in [*linecache.cache]:
         if name := find_name(file):

@@ -1,9 +1,9 @@
-"""Gives the log records of an embedded node's workers to the script's handlers.
+"""Passes log records from an embedded node's workers to the script's log handlers.
 
-A worker has a stand-in for the handlers of each logger (``pickling/log_settings.py``). Its records
-come with the printed lines (``workers/capture.py``), so they are emitted before the result of their
-call is handed out. That happens in the thread that reads them: if the handlers are slow, records
-wait in the worker's file and not in memory.
+In a worker, each logger has a proxy for its handlers (``pickling/log_settings.py``). The records
+are sent along with the printed lines (``workers/capture.py``), so they are emitted before the
+result of their call is delivered. They are emitted in the thread that reads them, so if the
+handlers are slow, records queue up in the worker's file and not in memory.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from map_reduce.pickling.log_records import PackedRecord
 from map_reduce.pickling.log_settings import find_standard_stream
 
 COMPARED_RECORDS_MAX = 100_000
-"""How many of the latest records are recognised if they are logged again."""
+"""Maximum number of recent log records to remember for deduplication."""
 
 _get_source = itemgetter("name", "levelno", "pathname", "lineno")
 
 
 class RecordEmitter:
-    """Emits records, except those that a repetition of the same work has already logged. Safe to
-    use from many threads.
+    """Emits workers' log records, omitting duplicates from repeated work. Thread-safe.
 
     Args:
-        to_streams: whether plain handlers for standard output and standard error get records too.
+        to_streams: whether to pass records to plain stdout and stderr handlers as well.
     """
 
     def __init__(self, *, to_streams: bool) -> None:
         self._to_streams = to_streams
         self._lock = threading.Lock()
-        self._counts: OrderedDict[int, dict[int, int]] = OrderedDict()  # by record, then by run
+        # record identity -> run -> number of times that the run has logged the record
+        self._counts: OrderedDict[int, dict[int, int]] = OrderedDict()
 
     def emit(self, job_id: str, line: WrittenLine) -> None:
-        """Emit the record that this line carries."""
+        """Emit the log record contained in ``line``, unless it is a duplicate."""
         assert line.record is not None
         packed = PackedRecord.from_bytes(line.record.data)
         if not self._is_new(_identify(job_id, line, packed), line.record.run):
@@ -51,11 +51,13 @@ class RecordEmitter:
             if record.levelno >= handler.level:
                 try:
                     self._handle(handler, record, packed)
-                except BaseException:  # noqa: BLE001  it must not end the thread of a slot
+                except BaseException:  # noqa: BLE001
+                    # A failing handler must not terminate the slot's thread.
                     logging.Handler.handleError(handler, record)
 
     def _is_new(self, identity: int, run: int) -> bool:
-        """Whether this run has now logged the record more often than any other run."""
+        """Count the record, and return whether ``run`` has logged it more often than any other
+        run."""
         with self._lock:
             counts = self._counts.setdefault(identity, {})
             emitted = max(counts.values(), default=0)
@@ -81,7 +83,9 @@ class RecordEmitter:
             if stream:
                 stack.enter_context(above_bars(getattr(sys, stream)))
             if text is not None:
-                record.message = packed.message  # as a formatter does
+                # The handler's formatter is bypassed here, so set the attribute that it would have
+                # set.
+                record.message = packed.message
                 usual = handler.format
                 vars(handler)["format"] = lambda given: text if given is record else usual(given)
                 stack.callback(delattr, handler, "format")
@@ -92,13 +96,15 @@ class RecordEmitter:
 
 
 def _identify(job_id: str, line: WrittenLine, packed: PackedRecord) -> int:
-    """Return a number that is equal only for the same message from the same work."""
+    """Return a hash that identifies a log message together with the work that logged it."""
     assert line.record is not None
     work: object
     if line.record.is_from_lane and line.phase != "load":
-        # Any lane can repeat a call, but the next attempt of a lane has other calls too.
+        # Any call stream can repeat a call, but a call stream's next attempt also makes different
+        # calls.
         work = line.record.run if packed.item is None else None
-    else:  # the repetition of an item can be in another part of its task
+    else:
+        # A repeated item can be processed in a different part of its task.
         work = line.task, line.first if packed.item is None else None
     source = packed.receivers, _get_source(packed.fields)
     return hash((job_id, line.stage, line.phase, work, packed.item, source, packed.message))
