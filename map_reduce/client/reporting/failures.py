@@ -53,8 +53,8 @@ def _describe(failure: Failure, cause: BaseException | None) -> str:
 
     The job history and the dashboard always show these details.
     """
-    lacks_resource = isinstance(cause, (OSError, ImportError, MemoryError))
-    if lacks_resource or failure.kind in _FAILURES_OF_WORKERS or shows_everything():
+    is_resource_error = isinstance(cause, (OSError, ImportError, MemoryError))
+    if is_resource_error or failure.kind in _FAILURES_OF_WORKERS or shows_everything():
         return failure.message
     return re.sub(_ATTEMPT_LINES, "", failure.message)
 

@@ -64,8 +64,8 @@ def _describe_outcome(tally: Tally) -> str:
 
 def _describe_unread_files(tally: Tally) -> str:
     rule = "An unreadable file counts as only one record"
-    if share := tally.unread_share:
-        return f"{rule}: at least {100 * share:.3g} % of the input's bytes are missing. "
+    if fraction := tally.unread_share:
+        return f"{rule}: at least {100 * fraction:.3g} % of the input's bytes are missing. "
     # A remote store reports no size for an explicitly named file that we have no permission to
     # read.
     is_file = any(bad.kind == "InputUnreadableError" and not bad.record for bad in tally.skipped)

@@ -75,7 +75,8 @@ class JobCard:
             threading.Thread(target=self._update, args=(card,), name=name, daemon=True).start()
 
     def _update(self, card: Any) -> None:
-        never_set, running = threading.Event(), True  # the event is never set
+        never_set = threading.Event()
+        running = True
         while running:
             never_set.wait(UPDATE_S)
             html, running = self.html()

@@ -179,8 +179,8 @@ class LiveOutput:
 
     def _write(self, stream: TextIO, job_id: str, lines: Sequence[WrittenLine]) -> None:
         is_terminal = hasattr(stream, "isatty") and stream.isatty()
-        is_for_people = is_terminal or get_notebook_display() is not None
-        if self._to is None and (job_id in self._plain_loops or not is_for_people):
+        is_interactive = is_terminal or get_notebook_display() is not None
+        if self._to is None and (job_id in self._plain_loops or not is_interactive):
             new = self._unchanged.of(job_id, lines)
             write_bytes(stream, b"".join(line.raw or f"{line.text}\n".encode() for line in new))
             return

@@ -70,7 +70,7 @@ class ShortTraceback:
         if error is None:
             return
         # Shorten Ctrl-C tracebacks too, or they would push the count of paid calls off the screen.
-        is_of_user = isinstance(error, (*USER_ERRORS, KeyboardInterrupt))
+        is_user_error = isinstance(error, (*USER_ERRORS, KeyboardInterrupt))
         innermost = ""
         # Walk the frames by hand, because importing the traceback module would slow down worker
         # startup.
@@ -79,7 +79,7 @@ class ShortTraceback:
             if entry.tb_frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
                 innermost = entry.tb_frame.f_code.co_name
             entry = entry.tb_next
-        if is_of_user or innermost in _PASSING_FUNCTIONS:
+        if is_user_error or innermost in _PASSING_FUNCTIONS:
             remove_library_frames(error)
             # Before Python 3.11, the with statement would restore the original traceback.
             if sys.version_info < (3, 11):
