@@ -1,4 +1,4 @@
-"""Connects a command to the cluster that is named or discovered."""
+"""Connects a command to an explicitly specified or discovered cluster."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ HOW_TO_START = (
 def open_cluster(
     address: str | None, certs: str | Path | None = None, silent_s_max: float | None = None
 ) -> Session:
-    """Return a client's access to the cluster at ``address``, or to the one that is discovered.
+    """Open a session with the cluster at ``address``, or with the discovered cluster if it is None.
 
-    ``silent_s_max``: see :func:`~map_reduce.server.contact.contact_cluster`.
+    For ``silent_s_max``, see :func:`~map_reduce.server.contact.contact_cluster`.
 
     Raises:
-        NoNodeError: there is no cluster.
+        NoNodeError: no cluster was found.
         ConfigError: the certificates in the folder ``certs`` cannot be used.
     """
     discovered = find_cluster(address)
@@ -45,5 +45,5 @@ def open_cluster(
 
 
 def no_cluster_is_named(address: str | None) -> bool:
-    """Whether neither a flag nor the environment names a cluster."""
+    """Return True if neither the command line nor the environment specifies a cluster."""
     return address is None and os.environ.get(ADDRESS_VARIABLE, "") in ("", EMBEDDED, INLINE)

@@ -1,6 +1,6 @@
-"""Derives the problems of a cluster from the report of its ring.
+"""Diagnoses a cluster's problems from its ring report.
 
-Each problem has a category, which decides the exit status of the command and the advice.
+Each problem has a category, which determines the command's exit status and the suggested fix.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ JOBS_SHOWN_MAX = 10
 
 
 EXIT_STATUSES = {"ring": 1, "records": 3, "copies": 4, "disk": 5, "nodes": 6, "certificates": 7}
-"""The exit status for each category of problem. 2 is for mistakes on the command line."""
+"""The exit status for each category of problem. Status 2 is reserved for usage errors."""
 
 
 WORST_FIRST = ("ring", "nodes", "records", "disk", "certificates", "copies")
@@ -39,13 +39,13 @@ WAIT_ADVICE = (
 
 
 class Finding(NamedTuple):
-    """A problem of a cluster. The names of the fields appear in JSON.
+    """A problem that was found in a cluster. The field names are part of the JSON output.
 
     Attributes:
         word: the category of the problem, a key of :data:`EXIT_STATUSES`.
-        node: the address of the node, or "" if the problem concerns the whole cluster.
+        node: the address of the affected node, or "" if the problem concerns the whole cluster.
         missing: the nodes that the ring has lost.
-        silent: the addresses of nodes that are still in the ring, but do not answer.
+        silent: the addresses of nodes that are still in the ring, but do not respond.
     """
 
     word: str
@@ -56,7 +56,7 @@ class Finding(NamedTuple):
 
     @classmethod
     def of_problem(cls, problem: HealthProblem, node: str) -> Finding:
-        """Return a problem that a node reports."""
+        """Create a finding from a problem that a node has reported."""
         return cls(problem.word, node, problem.text, problem.missing)
 
     def __str__(self) -> str:
@@ -64,7 +64,7 @@ class Finding(NamedTuple):
 
     @property
     def description(self) -> str:
-        """The text, after the name of the node, and with the time since which nodes are missing."""
+        """The problem's message, with the affected node and the time when nodes went missing."""
         text = self.text
         if times := [format_timestamp(at_s) for at_s in sorted(n.since_s for n in self.missing)]:
             text += f" ({'' if times[0] == times[-1] else 'the first '}since {times[0]})"
@@ -80,15 +80,16 @@ class Finding(NamedTuple):
 
     @property
     def advice(self) -> str:
-        """What to do; "" if the text says it."""
+        """A hint on how to fix the problem, or "" if the message already includes one."""
         if self.word == "ring":
             return "" if self.node else WAIT_ADVICE
         if self.missing and all(node.distrust for node in self.missing):
-            return ""  # they run, and each has a problem with certificates
+            # These nodes are running, and each is reported separately as a certificate problem.
+            return ""
         return advise(self.word)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return plain values, for JSON."""
+        """Return the finding as a JSON-serializable dict."""
         return {
             "word": self.word,
             "node": self.node,
@@ -102,18 +103,19 @@ class Finding(NamedTuple):
 
 
 def exit_status(findings: Iterable[Finding]) -> int:
-    """Return the lowest exit status of the problems; 0 if there is none."""
+    """Return the lowest exit status among the findings, or 0 if there are none."""
     return min((EXIT_STATUSES[finding.word] for finding in findings), default=0)
 
 
 def worst_first(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort problems, without repetitions, and without categories of later versions."""
+    """Sort findings by severity, dropping duplicates and categories that only newer versions
+    know."""
     known = [finding for finding in dict.fromkeys(findings) if finding.word in EXIT_STATUSES]
     return sorted(known, key=lambda finding: WORST_FIRST.index(finding.word))
 
 
 def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
-    """Yield lines for people: the problems, and advice once for each category."""
+    """Yield a line for each finding, and one hint for each category."""
     for _, same in groupby(findings, lambda finding: finding.word):
         *_, last = group = [*same]
         yield from map(str, group)
@@ -124,7 +126,12 @@ def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
 def diagnose_ring(
     report: RingReport, nodes: int | None = None, *, complete: bool = False
 ) -> list[Finding]:
-    """Return the problems of a ring. ``complete``: also report copies that are just being made."""
+    """Return the problems that a ring report reveals, most severe first.
+
+    Args:
+        nodes: the expected number of nodes, if known.
+        complete: whether to also report copies that are missing only until replication finishes.
+    """
     findings = []
     records = report.records
     ring_size = len(report.census.ring())
@@ -146,9 +153,8 @@ def diagnose_ring(
     if complete and report.health.short:
         blocks = format_count(report.health.short, "block")
         findings.append(Finding("copies", "", f"there are too few copies of {blocks}"))
-    if complete and (
-        incomplete := set(records.short) - set(records.blocked)
-    ):  # these get no new ones
+    # Blocked records are excluded, because they cannot get new copies.
+    if complete and (incomplete := set(records.short) - set(records.blocked)):
         job_records = format_count(len(incomplete), "job record")
         findings.append(Finding("records", "", f"there are too few copies of {job_records}"))
     return worst_first(findings)
@@ -157,14 +163,14 @@ def diagnose_ring(
 def without_new_blocks(
     report: RingReport, earlier: RingReport | None, nodes: int | None
 ) -> RingReport:
-    """Return the report by which a wait for complete copies is judged.
+    """Return the report without newly under-replicated blocks, for waiting on replication.
 
     A busy ring always has blocks that are being written or deleted. So once missing copies are the
-    only problem, the wait is only for the blocks that lack copies at that moment. Any other problem
-    starts it again, since writers can have missed a node meanwhile.
+    only problem, the wait covers only the blocks that were under-replicated at that moment. Any
+    other problem restarts the wait, since writers might have skipped a node in the meantime.
 
     Args:
-        earlier: what this function returned for the previous report of the same wait.
+        earlier: this function's result for the previous report of the same wait.
     """
     if earlier is None:
         return report
@@ -176,12 +182,12 @@ def without_new_blocks(
 def diagnose_nodes(
     nodes: Mapping[Member, NodeStatus], silent: Sequence[SilentMember]
 ) -> list[Finding]:
-    """Return the problems that nodes report, and the nodes that do not answer."""
+    """Return findings for the problems that nodes report, and for unresponsive nodes."""
     return worst_first([*_reported_by(nodes), *_diagnose_silence(silent)])
 
 
 def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
-    """Return why a ring is broken. If nodes are silent, the other flaws follow from that."""
+    """Return why a ring is broken. Unresponsive nodes explain all other flaws, and hide them."""
     if report.census.silent:
         return [*_diagnose_silence(report.census.silent)]
     first, *others = *report.flaws, *map(without_rule, report.wrong)
@@ -190,7 +196,7 @@ def _diagnose_broken_ring(report: RingReport) -> list[Finding]:
 
 
 def _diagnose_silence(silent: Sequence[SilentMember]) -> Iterator[Finding]:
-    """Yield the problems of nodes that do not answer.
+    """Yield findings for unresponsive nodes.
 
     Untrusted nodes are reported separately, because waiting will not fix them.
     """
@@ -214,7 +220,8 @@ def _reason(node: SilentMember) -> str:
 def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
     """Yield the problems that the nodes report.
 
-    All nodes report the missing ones. The node that has run longest knows best since when.
+    Every node reports the missing nodes. The report from the node with the longest uptime is used,
+    because it knows best when they went missing.
     """
     shortages: dict[frozenset[Address] | str, tuple[float, HealthProblem]] = {}
     for member, node in nodes.items():
@@ -233,15 +240,15 @@ def _reported_by(nodes: Mapping[Member, NodeStatus]) -> Iterator[Finding]:
 
 
 def without_rule(violation: str) -> str:
-    """Return a broken invariant of the ring without its number, which only the design explains."""
+    """Strip the rule number, such as "R1: ", from an invariant violation, to show it to users."""
     return re.sub(r"^R\d: ", "", violation)
 
 
 def waiting_jobs(nodes: Mapping[Member, NodeStatus], records: RecordsHealth) -> list[str]:
-    """Return the ids of the jobs that wait for lost members of their records.
+    """Return the ids of jobs that are blocked because nodes that store their records are lost.
 
-    If no node that answers is a member, only the nodes that watch the job know of it. A job that
-    has ended needs no majority: one member knows its result.
+    If no responding node stores a job's record, only the job's watchers know about the job. A
+    finished job needs no majority, because a single member knows its result.
     """
     blocked = set(map(names.job_of, records.blocked))
     return [

@@ -1,4 +1,4 @@
-"""The health of a cluster: the one value that commands, the dashboard and scripts all show."""
+"""Defines :class:`ClusterHealth`, the status that commands, the dashboard and scripts all show."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from map_reduce.session.cluster import Session
 
 @dataclass(frozen=True)
 class ClusterHealth:
-    """What is wrong with a cluster. ``str()`` gives the problems, and what to do about them.
+    """The result of a cluster health check. ``str()`` lists the problems and how to fix them.
 
     Attributes:
-        problems: the problems that were found, the most severe first.
-        seen_at_s: when the nodes were asked, in seconds since 1970.
+        problems: the problems that were found, most severe first.
+        seen_at_s: when the nodes were queried, as a Unix timestamp.
     """
 
     problems: tuple[Finding, ...] = ()
@@ -39,33 +39,34 @@ class ClusterHealth:
     def of_ring(
         cls, report: RingReport, nodes: int | None = None, *, complete: bool = False
     ) -> ClusterHealth:
-        """Judge a ring. For the arguments, see :func:`diagnose_ring`."""
+        """Derive the health from a ring report. For the arguments, see :func:`diagnose_ring`."""
         return cls(tuple(diagnose_ring(report, nodes, complete=complete)))
 
     @classmethod
     def of_nodes(
         cls, nodes: Mapping[Member, NodeStatus], silent: Mapping[Member, str]
     ) -> ClusterHealth:
-        """Judge by what nodes say of themselves, if a ring is too large to examine it often."""
+        """Derive the health from the nodes' own reports, for rings too large to survey often."""
         return cls(tuple(diagnose_nodes(nodes, [SilentMember(*one) for one in silent.items()])))
 
     @classmethod
     def of_error(cls, error: ClusterError) -> ClusterHealth:
-        """Return the health of a cluster that cannot be asked."""
+        """Return the health of a cluster that could not be queried."""
         return cls((Finding("ring", "", str(error)),))
 
     @property
     def healthy(self) -> bool:
-        """Whether there is no problem."""
+        """Whether the cluster has no problems."""
         return not self.problems
 
     @property
     def status(self) -> int:
-        """The exit status of ``map-reduce ring``: 0, or the lowest of all problems."""
+        """The exit status of ``map-reduce ring``: the lowest status of any problem, or 0 if
+        healthy."""
         return exit_status(self.problems)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return plain values, for JSON."""
+        """Return the health as a JSON-serializable dict."""
         return {
             "healthy": self.healthy,
             "status": self.status,
@@ -74,7 +75,7 @@ class ClusterHealth:
         }
 
     def above(self, text: str) -> str:
-        """Return the output of a command, with the problems at its top."""
+        """Prepend the cluster's problems, if any, to a command's output."""
         return text if self.healthy else f"{self}\n\n{text}"
 
     def __str__(self) -> str:
@@ -82,7 +83,7 @@ class ClusterHealth:
 
 
 def check_health(session: Session) -> ClusterHealth:
-    """Ask all nodes. If none answers, that is the problem."""
+    """Query all nodes, and return the cluster's health. An unreachable cluster is a problem too."""
     try:
         return ClusterHealth.of_ring(survey_ring(session))
     except ClusterError as error:
@@ -91,7 +92,8 @@ def check_health(session: Session) -> ClusterHealth:
 
 @contextmanager
 def explaining_outage(session: Session) -> Iterator[None]:
-    """If the ring serves no requests although nodes run, give its problems as the error."""
+    """Replace an Unreachable error's message with the ring's problems, if any nodes still
+    respond."""
     try:
         yield
     except Unreachable as error:

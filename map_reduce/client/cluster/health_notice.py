@@ -1,7 +1,7 @@
-"""Tells the user of a script about the problems of its cluster, each of them once.
+"""Notifies a script's user of each problem in the cluster, once per problem.
 
-Every job begins by asking the nodes for their slots, and their answers include their problems. So
-a ring that works gets no further requests.
+Every job starts by querying the nodes for their slots, and the responses include the nodes'
+problems. So a healthy ring receives no extra requests.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ if TYPE_CHECKING:
 
 
 def tell_first_problems(session: Session) -> None:
-    """Tell the problems of a cluster that a script has just connected to.
+    """Report the problems of a cluster that the script has just connected to.
 
-    A job that follows at once uses the same answers. A large or slow ring is asked only for the
-    first job.
+    A job that starts immediately afterwards reuses the same responses. A large or slow ring is not
+    queried until the first job.
     """
     if 0 < len(session.last_members) <= LISTED_MAX:
         session.ask_nodes(session.last_members)
         tell_new_problems(session)
-    elif not session.last_members and not session.peers.silences:  # the node is in no ring
+    elif not session.last_members and not session.peers.silences:
+        # The node responds, but is not a member of any ring.
         from map_reduce.client.cluster import health
 
         _tell_once(session, health.check_health(session).problems)
 
 
 def tell_new_problems(session: Session) -> None:
-    """Tell the problems that the nodes had when they were last asked."""
+    """Report any new problems that the most recent query of the nodes revealed."""
     if not session.is_quiet and (session.ill_nodes or session.dead_nodes):
         from map_reduce.client.cluster import findings
         from map_reduce.dht.ring import census
@@ -50,7 +51,9 @@ def _tell_once(session: Session, problems: Iterable[findings.Finding]) -> None:
 
     new = []
     for problem in problems:
-        subject = f"{problem.word}: {sorted(problem.nodes)}"  # the text has numbers that change
+        # Identify a problem by its category and nodes, because its message contains changing
+        # numbers.
+        subject = f"{problem.word}: {sorted(problem.nodes)}"
         if subject not in session.notices:
             session.notices.add(subject)
             new.append(problem)

@@ -1,4 +1,4 @@
-"""Sends the requests for the status of one job, to whichever node is its master."""
+"""Polls a job's status from whichever node is currently its master."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ from map_reduce.messages.identifiers import Address, Member, identifier_of
 from map_reduce.session.cluster import Session
 
 RETRY_S, RETRY_S_MAX = 0.02, 0.5
-"""Pause before the next round if all nodes answered that they do not know yet; it grows."""
+"""Initial and maximum backoff between polling rounds, while nodes are still loading the job."""
 
 
 BUSY_S_MAX = 30.0
 
 
 class JobPoller:
-    """Asks for one job: first the node that answered last, then the nodes at its place on the ring.
+    """Sends requests about one job to the node that responded last, or else to the job's replicas.
 
     Args:
-        master: the member that is probably its master.
+        master: the member that is probably the job's master.
     """
 
     def __init__(self, session: Session, job_id: str, master: Member | None) -> None:
@@ -55,7 +55,7 @@ class JobPoller:
         self._preferred_is_master = master is not None
         self._progress = Progress()
         self.asked_s = 0.0
-        """When the last request that got an answer was sent."""
+        """The monotonic time at which the most recent status request was sent."""
 
     def status(
         self,
@@ -66,20 +66,22 @@ class JobPoller:
         begun: bool = True,
         position: StreamPosition | None = None,
     ) -> JobStatus:
-        """Return the master's answer, or else the newest one that another node has.
+        """Return the job's status from its master, or else the newest status that another node has.
 
         Args:
-            hold_s: how long the master may hold its answer until the job has ended or, if it is not
-                known to have ``begun``, until it begins. The master may always answer earlier.
-            position: as in :class:`GetJob`.
+            hold_s: the long-poll timeout. The master can delay its response for this long, until
+                the job finishes or, if ``begun`` is False, until it starts. It can always respond
+                earlier.
+            position: see :class:`GetJob`.
 
         Raises:
-            JobLostError: all nodes that should know the job and are there answered, and none knows
+            JobLostError: all running nodes that should know the job have responded, and none knows
                 it.
-            NotListening: none of these nodes is there.
-            ClusterError: some nodes do not answer now, or are still reading the job's record.
+            NotListening: none of the nodes that should know the job is running.
+            ClusterError: some nodes are not responding, or are still reading the job's record.
         """
-        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+        # The event is never set. Waiting on it is a sleep that Ctrl-C interrupts immediately.
+        pause = threading.Event()
         pause_s = RETRY_S
         deadline_s = time.monotonic() + BUSY_S_MAX
         while time.monotonic() < deadline_s:
@@ -96,7 +98,8 @@ class JobPoller:
         )
 
     def _ask_round(self, message: GetJob) -> JobStatus | None:
-        """Ask each node once. None if the nodes that know the job are still reading its record."""
+        """Query each candidate node once. Return None if nodes are still reading the job's
+        record."""
         newest: JobStatus | None = None
         problems: list[str] = []
         answered = busy = silent = False
@@ -143,14 +146,15 @@ class JobPoller:
             return self._session.peers.request(address, message, JobStatus, Busy, NoJob)
         except ClusterError:
             if may_hold:
-                self._preferred_is_master = False  # from now on, first ask it for a sign of life
+                # Stop long-polling this node until it has responded to a normal request again.
+                self._preferred_is_master = False
             raise
 
     def release(self) -> None:
-        """Release the job. If its master is known, do not wait for the answer.
+        """Release the job, without waiting for the response if its master is known.
 
         Raises:
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         message = ReleaseJob(self._job_id)
         peers = self._session.peers
@@ -162,10 +166,10 @@ class JobPoller:
         self.send(message)
 
     def send(self, message: CancelJob | ReleaseJob | MarkFetched) -> bool:
-        """Send the message to a node that knows the job; False if no node does.
+        """Send the message to a node that knows the job. Return False if no node knows it.
 
         Raises:
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         problems = []
         answered = False
@@ -183,7 +187,7 @@ class JobPoller:
         return False
 
     def _candidates(self, named_masters: list[Address]) -> Iterator[Address]:
-        """Yield each node to ask once: those that answers have ``named_masters`` first."""
+        """Yield each candidate node once, preferring those the caller adds to ``named_masters``."""
         tried: set[Address] = set()
         preferred = self._nodes_by_preference()
         while (
@@ -194,14 +198,17 @@ class JobPoller:
                 yield address
 
     def _nodes_by_preference(self) -> Iterator[Address]:
-        """Yield the nodes that may know the job, best first. Look up the ring only if the first one
-        does not help."""
+        """Yield the nodes that might know the job, most likely first.
+
+        The ring lookup only happens if the caller continues past the preferred node.
+        """
         if self._preferred is not None:
             yield self._preferred
         try:
             successors = self._session.locate(identifier_of(self._job_id))
         except ClusterError:
-            successors = self._session.members()  # another way into the ring
+            # Refresh the member list, to find other entry points into the ring.
+            successors = self._session.members()
             successors = self._session.locate(identifier_of(self._job_id)) if successors else ()
         for member in replica_group(successors, self._session.cluster.replicas):
             yield member.address

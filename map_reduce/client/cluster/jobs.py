@@ -1,4 +1,4 @@
-"""Lists the jobs of a cluster, by merging the answers of all its nodes."""
+"""Lists a cluster's jobs by merging the responses of all its nodes."""
 
 from __future__ import annotations
 
@@ -28,26 +28,28 @@ ID_LENGTH = 64
 
 @dataclass(frozen=True)
 class JobInfo:
-    """A job that a cluster knows.
+    """Information about one job on a cluster.
 
     Attributes:
-        id: for :meth:`ServerInterface.attach`.
-        phase: ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``; ``watched``
-            if the job's master does not answer, and no other node knows that the job has ended.
-        master: the address of the job's master; "" if there is none or it is silent.
+        id: the job's id, which can be passed to :meth:`ServerInterface.attach`.
+        phase: ``waiting``, ``map``, ``reduce``, ``done``, ``failed`` or ``cancelled``. It is
+            ``watched`` if the job's master does not respond, and no other node knows that the job
+            has finished.
+        master: the address of the job's master, or "" if there is none or it does not respond.
         epoch: the number of masters that the job has had.
-        waiting_for: addresses of nodes without which the job cannot go on.
-        report: the cost of an ended job, as long as its master is there.
-        time_s: how long the job has taken.
-        ended_at_s: seconds since 1970, if known.
-        kept: whether the cluster still has the job, and its results if it is done.
-        waits_for: ``waiting_for`` as text, which tells if other nodes have these addresses now.
-        stages: the stages of a pipeline; other jobs have none.
+        waiting_for: the addresses of the nodes that the job needs in order to continue.
+        report: the resource usage of a finished job, as long as its master is available.
+        time_s: the job's elapsed time.
+        ended_at_s: when the job finished, as a Unix timestamp, if known.
+        kept: whether the cluster still has the job, including its results if it is done.
+        waits_for: ``waiting_for`` as a string, which also says if other nodes now use the
+            addresses.
+        stages: the stages of a pipeline. Empty for other jobs.
         calls: see :attr:`JobProgress.calls`.
-        owner: the name in the certificate of the client that submitted it, or else its user.
+        owner: the name in the submitting client's certificate, or else the client's user name.
         title: a display title with the job's name, input and script.
-        fraction, remaining_s: see :class:`JobProgress`; None unless it is mapping or reducing.
-        disk_bytes: the size of the job's data on all nodes that answer, including copies.
+        fraction, remaining_s: see :class:`JobProgress`. None unless the job is mapping or reducing.
+        disk_bytes: the size of the job's data on all responding nodes, including copies.
     """
 
     id: str
@@ -71,7 +73,7 @@ class JobInfo:
 
 
 def list_cluster_jobs(session: Session, *, patient: bool = True) -> list[JobInfo]:
-    """Ask all nodes for their jobs; raises ClusterError if none answers."""
+    """Query all nodes for their jobs. Raises ClusterError if no node responds."""
     nodes, silent = fetch_node_statuses(session, patient=patient, with_job_bytes=True)
     if not nodes:
         raise ClusterError(f"no node answers: {'; '.join(silent.values())}")
@@ -84,15 +86,18 @@ def list_cluster_jobs(session: Session, *, patient: bool = True) -> list[JobInfo
 
 
 def iter_job_lines(nodes: Mapping[Member, NodeStatus]) -> Iterator[tuple[str, JobLine]]:
-    """Yield each node's address with each job that it is the master of, or watches."""
+    """Yield a (node address, job line) pair for each job of which a node is master or watcher."""
     for member, node in nodes.items():
         for line in (*node.jobs, *node.watched):
             yield str(member.address), line
 
 
 def latest_job_lines(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine, str]]:
-    """Return each job's line from its latest master, with that node's address; or else the line of
-    the node that knows the latest master, and ""."""
+    """Return the most recent line for each job, together with the address of its master.
+
+    If the latest master has not reported the job, the line comes from a watcher that knows about
+    that master, and the address is "".
+    """
     best: dict[str, tuple[tuple[int, bool, bool], JobLine, str]] = {}
     for address, line in lines:
         is_master = line.progress.phase != "watched"
@@ -107,7 +112,7 @@ def latest_job_lines(lines: Iterable[tuple[str, JobLine]]) -> list[tuple[JobLine
 def merge_job_lines(
     lines: Iterable[tuple[str, JobLine]], replicas: int = 1, answering: Collection[str] = ()
 ) -> list[JobInfo]:
-    """Return one entry for each job. ``answering``: the addresses of the nodes that answer."""
+    """Return one :class:`JobInfo` per job. ``answering`` holds the responding nodes' addresses."""
     return [
         JobInfo(
             line.job_id,
@@ -137,12 +142,13 @@ def _report(line: JobLine, replicas: int) -> JobReport | None:
 
 
 def find_job(session: Session, prefix: str) -> str:
-    """Return the id of the only job whose id starts with ``prefix``. A whole id stays as it is.
+    """Return the id of the only job that matches ``prefix``. A full id is returned without a
+    lookup.
 
     Raises:
-        JobLostError: no id starts so.
-        ConfigError: several ids start so; the message names them. Or ``prefix`` is empty.
-        ClusterError: no node answers.
+        JobLostError: no job id starts with ``prefix``.
+        ConfigError: ``prefix`` is empty, or matches several jobs, which the message lists.
+        ClusterError: no node responds.
     """
     return resolve_job_id(
         prefix,
@@ -164,14 +170,15 @@ def resolve_job_id(
     list_names: Callable[[str], Mapping[str, str]],
     unknown: Callable[[str], JobLostError],
 ) -> str:
-    """Return the only id that starts with ``prefix``, among the jobs in ``list_names``.
+    """Return the only job id from ``list_names`` that starts with ``prefix``.
 
-    Raises as :func:`find_job`; ``unknown`` makes the exception if no id starts so.
+    Raises the same errors as :func:`find_job`. ``unknown`` builds the exception if nothing matches.
     """
     wanted = prefix.strip().lower()
     if len(wanted) == ID_LENGTH:
         return wanted
-    if not wanted:  # an empty shell variable must not select the only job
+    # An empty shell variable must not select a job, even if there is only one.
+    if not wanted:
         raise ConfigError("specify a job by its id, or by a prefix of its id")
     jobs = {
         job_id: name for job_id, name in list_names(wanted).items() if job_id.startswith(wanted)

@@ -1,9 +1,13 @@
-"""Decides how long a client with a running job goes on asking nodes that do not answer.
+"""Decides how long a client with a running job keeps retrying unresponsive nodes.
 
-Nodes that refuse connections are gone. Nodes that accept connections but do not answer in time are
-*slow*: they are overloaded or frozen, and still have the job, so the client waits for minutes. If
-nothing comes back from the other machines, it is probably the client that is *cut off*: its laptop
-has slept, or changes its network. The job goes on meanwhile, so the client waits even longer.
+There are three cases:
+
+- A node that refuses connections is gone.
+- A node that accepts connections but does not respond in time is *slow*. It is overloaded or
+  frozen, and still has the job, so the client waits for minutes.
+- If no other machine responds at all, the client is probably *cut off*, for example because its
+  laptop was asleep or is switching networks. The job keeps running, so the client waits even
+  longer.
 """
 
 from __future__ import annotations
@@ -28,10 +32,10 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 PROBE_AFTER_S = 5.0
-"""A shorter outage is not examined, and the user is not told of it."""
+"""Duration of an outage after which the client probes the nodes and warns the user."""
 
 MISSING_S_MAX = 5.0
-"""How long a job waits for nodes before they are examined: one that restarts is back by then."""
+"""Time that a job waits for missing nodes before they are probed, which allows for a restart."""
 
 PROBED_NODES_MAX = 3
 PROBE_S_MAX = 1.0
@@ -39,29 +43,30 @@ RETRY_S = 0.2
 
 
 class Outage:
-    """A time in which all requests for one purpose have failed. It begins when this is made.
+    """Tracks a period in which all retries of a request fail, starting when this object is created.
 
     Args:
-        warn: tells the user, once, that the client is cut off or that nodes are slow.
+        warn: called once to warn the user that the client is cut off, or that nodes are slow.
     """
 
     def __init__(self, session: Session, warn: Callable[[str], None] = log.warning) -> None:
         self._session = session
         self._warn = warn
         self._began_s = self._failed_s = time.monotonic()
-        self._slow_s: float | None = None  # when that was last seen
-        self._cut_off_s: float | None = None  # when that was last seen
+        # When nodes were last found to be slow, and when the client was last found to be cut off.
+        self._slow_s: float | None = None
+        self._cut_off_s: float | None = None
 
     @property
     def length_s(self) -> float:
         return time.monotonic() - self._began_s
 
     def allows_retry(self, *, is_silent: bool, is_busy: bool = False) -> bool:
-        """Whether to ask again after a failure.
+        """Record a failed request, and return whether to retry it.
 
         Args:
-            is_silent: a node has not answered in it.
-            is_busy: nodes have answered that they need more time.
+            is_silent: whether a node failed to respond to the request.
+            is_busy: whether nodes responded that they need more time.
         """
         is_slow = is_busy or self._session.peers.overdue_at_s > self._failed_s
         self._failed_s = time.monotonic()
@@ -85,9 +90,10 @@ class Outage:
         return time.monotonic() - since_s <= (CLUSTER_SILENT_S if is_silent else JOB_LOST_S)
 
     def describe_loss(self, job_id: str, cause: Exception) -> JobLostError:
-        """Return the error for a job that is given up after this outage."""
+        """Return the error to raise for a job that is abandoned after this outage."""
         text = f"job {job_id} could not be reached for {self.length_s:.0f} s ({cause})"
-        if self._slow_s != self._failed_s:  # the latest failure was not due to slow nodes
+        # Omit the hint about overload unless slow nodes caused the latest failure.
+        if self._slow_s != self._failed_s:
             return JobLostError(text)
         return JobLostError(
             f"{text}. Its nodes accept connections, so they are overloaded or frozen, and may "
@@ -97,12 +103,13 @@ class Outage:
 
 
 class Blockage:
-    """A time in which a job waits for nodes with its state. It begins when this is made.
+    """Tracks a job's wait for the nodes that store its state, starting when this object is created.
 
-    The job's master cannot tell why they do not answer, so the client asks them itself.
+    The job's master cannot determine why these nodes do not respond, so the client probes them
+    itself.
 
     Args:
-        warn: tells the user, once, that nodes are slow.
+        warn: called once to warn the user that nodes are slow.
     """
 
     def __init__(self, session: Session, warn: Callable[[str], None]) -> None:
@@ -111,7 +118,7 @@ class Blockage:
         self._began_s = self._probed_s = self._slow_s = time.monotonic()
 
     def finds_nodes_lost(self, missing: Iterable[Address]) -> bool:
-        """Whether the user has to be told now that these nodes are lost. This is true only once."""
+        """Return whether to report the ``missing`` nodes as lost now. Returns True at most once."""
         now_s = time.monotonic()
         if now_s - self._probed_s <= MISSING_S_MAX:
             return False
@@ -120,8 +127,10 @@ class Blockage:
             self._slow_s = now_s
             self._session.tell_of_slow_nodes(self._warn)
             is_lost = now_s - self._began_s > SLOW_S_MAX
-        elif _Probe.ANSWERED in found:  # it has caught up, or is a new node without the state
-            slow_s = max(self._slow_s, self._session.peers.overdue_at_s)  # also of its master
+        elif _Probe.ANSWERED in found:
+            # The node has caught up, or is a new node without the job's state. Recent timeouts of
+            # any other request, such as one to the job's master, count as slowness too.
+            slow_s = max(self._slow_s, self._session.peers.overdue_at_s)
             is_lost = now_s - slow_s > CLUSTER_SILENT_S
         else:
             is_lost = True
@@ -130,8 +139,7 @@ class Blockage:
 
 
 def despite_outage(session: Session, call: Callable[[], T]) -> T:
-    """Call a function that asks nodes, and again while they are slow, or those of other machines
-    are silent."""
+    """Return ``call()``, retrying while nodes are slow or remote nodes do not respond."""
     outage = None
     while True:
         asked_s = time.monotonic()
@@ -146,7 +154,8 @@ def despite_outage(session: Session, call: Callable[[], T]) -> T:
             )
             if not (may_pass and outage.allows_retry(is_silent=True)):
                 raise
-        threading.Event().wait(RETRY_S)  # a sleep that Ctrl-C ends at once
+        # Waiting on an event is a sleep that Ctrl-C interrupts immediately.
+        threading.Event().wait(RETRY_S)
 
 
 def _is_elsewhere(session: Session) -> bool:
@@ -155,16 +164,16 @@ def _is_elsewhere(session: Session) -> bool:
 
 
 def _is_cut_off(session: Session) -> bool:
-    """Whether nothing comes back from the nodes' machines, not even a refusal."""
+    """Return whether the nodes' machines are unreachable, and do not even refuse connections."""
     if not _is_elsewhere(session):
         return False
-    # The near end of a tunnel accepts connections even if the network is gone.
+    # The local end of an ssh tunnel accepts connections even if the network is down.
     nothing = (_Probe.NOTHING, _Probe.SLOW) if session.is_tunnelled else (_Probe.NOTHING,)
     return all(_probe(session, node) in nothing for node in session.entries[:PROBED_NODES_MAX])
 
 
 class _Probe(enum.Enum):
-    """What has come back from a node's address."""
+    """The outcome of pinging a node's address."""
 
     ANSWERED = enum.auto()
     SLOW = enum.auto()

@@ -1,4 +1,4 @@
-"""Asks nodes for their installed packages, and describes how these differ."""
+"""Queries nodes for their installed packages, and describes the differences."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from map_reduce.util import hints
 log = logging.getLogger(__name__)
 
 ANSWER_S_MAX = 5.0
-"""The first answer of a node can take a moment, because it reads the records of its installer."""
+"""Timeout for a package query. A node's first response is slow, as it reads package metadata."""
 
 REQUESTS_AT_ONCE = 16
 NODES_NAMED_MAX = 4
 PACKAGES_NAMED_MAX = 12
 
 _NOT_COMPARED = frozenset({"pip", "setuptools", "wheel", "uv", "map_reduce"})
-"""Installers do not affect jobs, and this library's version has a check of its own."""
+"""Packages to ignore. Installers do not affect jobs, and our own version is checked separately."""
 
 
 class EnvironmentDifferences(NamedTuple):
-    """Sentences about all installed packages of this process and of the nodes.
+    """Descriptions of how the installed packages differ between this process and the nodes.
 
     Attributes:
-        compared: how many nodes have answered and have slots.
-        versions: one for each package that has several versions, so that results can differ.
-        missing: one for each group of nodes that lacks packages.
-        silent: the nodes that did not answer.
-        cure: how to give the nodes the packages of this process.
+        compared: the number of nodes that responded and have slots.
+        versions: a message for each package whose versions differ, which can affect results.
+        missing: a message for each group of nodes on which packages are missing.
+        silent: the nodes that did not respond.
+        cure: a hint on how to install this process's packages on the nodes.
     """
 
     compared: int
@@ -50,7 +50,7 @@ class EnvironmentDifferences(NamedTuple):
 def ask_for_packages(
     session: Session, members: Sequence[Member], request: GetPackages
 ) -> dict[Member, NodePackages]:
-    """Return the answers of those nodes that give one."""
+    """Query the nodes for their packages in parallel, omitting nodes that do not respond."""
 
     def ask(member: Member) -> NodePackages | None:
         try:
@@ -91,7 +91,8 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
 
 
 def read_origin(answers: Mapping[Member, NodePackages]) -> hints.ClusterOrigin:
-    """Return how the cluster of these nodes was made. Older nodes do not say it."""
+    """Return how the nodes' cluster was set up. This is inferred if the nodes are too old to
+    say."""
     named = next((answer.origin for answer in answers.values() if answer.origin), "")
     return hints.parse_origin(named, find_origin(member.address for member in answers))
 
@@ -99,10 +100,11 @@ def read_origin(answers: Mapping[Member, NodePackages]) -> hints.ClusterOrigin:
 def describe_versions(
     own: Mapping[str, str], nodes: Mapping[Member, Mapping[str, str]], here: str
 ) -> Iterator[str]:
-    """Yield a sentence for each package that has several versions.
+    """Yield a message for each package that is installed in more than one version.
 
     Args:
-        own: the versions of this process, which the sentences call ``here``.
+        own: the package versions in this process.
+        here: how the messages refer to this process.
     """
     for name in sorted({*own}.union(*nodes.values())):
         holders: dict[str, list[Member]] = defaultdict(list)
@@ -120,7 +122,7 @@ def describe_versions(
 
 
 def list_nodes(members: Collection[Member]) -> str:
-    """Return the addresses of the first few nodes, for people."""
+    """Format the addresses of the first few nodes for a message."""
     return _shorten(sorted(str(member.address) for member in members), NODES_NAMED_MAX)
 
 

@@ -1,4 +1,4 @@
-"""Formats the report of a ring, as JSON fields or as text."""
+"""Formats a ring report as JSON fields or as text."""
 
 from __future__ import annotations
 
@@ -59,8 +59,11 @@ def _member_fields(report: RingReport, place: Place) -> dict[str, Any]:
 
 
 def format_ring_report(report: RingReport, health: ClusterHealth | None = None) -> str:
-    """Return the problems and a table. Members are numbered in ring order, and silent nodes as x1,
-    x2 and so on; the lists of successors use these numbers."""
+    """Format a ring report as a list of problems, followed by a table of the nodes.
+
+    Members are numbered in ring order, and unresponsive nodes as x1, x2 and so on. The successor
+    lists refer to nodes by these numbers.
+    """
     health = health or ClusterHealth.of_ring(report)
     numbers = {place.member: str(n) for n, place in enumerate(report.census.places, 1)}
     numbers |= {silent.member: f"x{n}" for n, silent in enumerate(report.census.silent, 1)}
@@ -109,7 +112,8 @@ def _label(member: Member, numbers: dict[Member, str]) -> str:
 
 
 def _format_successors(place: Place, numbers: dict[Member, str]) -> str:
-    """Return a list of successors as numbers, with ranges for three or more in a row."""
+    """Format a node's successors by number, collapsing three or more consecutive ones to a
+    range."""
     if place.successors == (place.member,):
         return "alone"
     runs: list[list[str]] = []

@@ -1,7 +1,7 @@
-"""Collects the state of a ring from outside.
+"""Collects the state of a ring from a client's point of view.
 
-The report asks all reachable nodes one after the other. If the ring changes meanwhile, it can
-look less whole than it was at any moment, but never more.
+The reachable nodes are queried one after another. If the ring changes in the meantime, the report
+can look less consistent than the ring ever was, but never more.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from map_reduce.session.cluster import Session
 
 @dataclass(frozen=True)
 class RingReport:
-    """A ring at one moment.
+    """A snapshot of a ring's state.
 
     Attributes:
-        census: each node's own view of its place, in ring order.
-        nodes: the status of each node; missing if a node has gone meanwhile.
-        health: of the copies, from the members that answered.
-        records: the health of the records, from the members that answered.
-        wrong: descriptions of the broken invariants, R1 to R5.
+        census: each node's own view of its position and neighbours, in ring order.
+        nodes: the status of each node. A node that stopped responding during the survey is omitted.
+        health: the replication state of the blocks, according to the members that responded.
+        records: the replication state of the records, according to the members that responded.
+        wrong: descriptions of the violated ring invariants, R1 to R5.
         flaws: other ways in which the ring is not ideal.
     """
 
@@ -51,11 +51,12 @@ class RingReport:
 
     @property
     def whole(self) -> bool:
-        """Whether all lists and predecessors are right, and all nodes in them answer."""
+        """Whether all successor lists and predecessors are correct, and all listed nodes
+        respond."""
         return not (self.wrong or self.flaws)
 
     def arc_share(self, member: Member) -> float:
-        """Return the share of the circle that the member owns; 0 if it did not answer."""
+        """Return the fraction of the ring that the member owns, or 0 if it did not respond."""
         members = [arc.owner for arc in self.health.arcs]
         if member not in members:
             return 0.0
@@ -63,15 +64,16 @@ class RingReport:
         return (distance(before.identifier, member.identifier) or RING_SIZE) / RING_SIZE
 
     def arc(self, member: Member) -> ArcHealth | None:
-        """Return the blocks that the member owns; None if it is not in the ring."""
+        """Return statistics on the blocks that the member owns, or None if it is not in the
+        ring."""
         return next((arc for arc in self.health.arcs if arc.owner == member), None)
 
 
 def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
-    """Ask all nodes, beginning with the one at ``address`` or those that are discovered.
+    """Connect to a cluster and survey its ring, starting at ``address`` or the discovered nodes.
 
     Raises:
-        NoNodeError: none of the first nodes answers.
+        NoNodeError: none of the initial nodes responds.
     """
     with open_cluster(address, certs) as session:
         discovered = find_cluster(address)
@@ -79,17 +81,19 @@ def ring_report(address: str | None, certs: Path | None = None) -> RingReport:
 
 
 def survey_ring(session: Session) -> RingReport:
-    """Ask all nodes, beginning with those that ``session`` knows."""
+    """Survey the session's ring, starting at the nodes that the session already knows."""
     return collect_ring_report(session, session.entries)
 
 
 def collect_ring_report(session: Session, start: Sequence[Address]) -> RingReport:
-    """Return the report of the ring that ``session`` belongs to, beginning with ``start``.
+    """Survey the session's ring, starting at the addresses in ``start``.
 
-    If a node of another cluster listens at an old address of ours, it counts as silent.
+    If a node of another cluster now listens at a former member's address, it counts as
+    unresponsive.
     """
     peers = session.patient_peers
-    # Nodes that the ring has given up are asked too, so patience is only for a second try.
+    # The census also queries nodes that the ring considers dead, so use the longer timeout only for
+    # a second attempt.
     ring_census = perform(census(start), session.peers.for_cluster(session.cluster_id).ask)
     if ring_census.silent or not ring_census.places:
         ring_census = perform(census(start), peers.ask)

@@ -1,4 +1,4 @@
-"""Asks each node of a cluster for its status."""
+"""Queries each node of a cluster for its status."""
 
 from __future__ import annotations
 
@@ -17,24 +17,29 @@ from map_reduce.session.cluster import Session
 class ClusterStatus(NamedTuple):
     cluster_id: str
     nodes: tuple[NodeStatus, ...]
-    silent: tuple[Member, ...]  # other members name them, but they do not answer
+    # Members that other members list, but that do not respond.
+    silent: tuple[Member, ...]
 
 
 def cluster_status(address: str | None, certs: str | Path | None = None) -> ClusterStatus:
-    """Ask each node for its status. Raises NoNodeError, ClusterError."""
+    """Connect to a cluster, and return the status of each node. Raises NoNodeError,
+    ClusterError."""
     with open_cluster(address, certs) as session:
         return collect_status(session)
 
 
 def collect_status(session: Session) -> ClusterStatus:
-    """Ask each node of an open cluster for its status. Raises ClusterError."""
+    """Return the status of each node in the session's cluster. Raises ClusterError."""
     nodes, silent = fetch_node_statuses(session)
     return ClusterStatus(session.cluster_id, tuple(nodes.values()), tuple(silent))
 
 
 def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
-    """Return ``{"used", "total"}`` of processors, and of the bytes of memory and disk, for JSON;
-    None for what the node does not know."""
+    """Return a node's CPU, memory and disk usage, for JSON output.
+
+    Each value is a dict with "used" and "total", or None if the node does not know it. Memory and
+    disk are measured in bytes.
+    """
     usages = {"cpu": node.cpu, "memory": node.memory, "disk": node.disk}
     return {
         name: {"used": usage.used, "total": usage.total} if usage.total else None
@@ -45,9 +50,10 @@ def usage_fields(node: NodeStatus) -> dict[str, dict[str, float] | None]:
 def fetch_node_statuses(
     session: Session, *, patient: bool = True, with_job_bytes: bool = False
 ) -> tuple[dict[Member, NodeStatus], dict[Member, str]]:
-    """Return the status of each node, and of those that do not answer, the reason.
+    """Return the statuses of the responding nodes, and an error message for each other node.
 
-    ``patient``: whether to wait for nodes that are busy.
+    Args:
+        patient: whether to wait longer for busy nodes.
     """
     peers = session.patient_peers if patient else session.peers
     nodes: dict[Member, NodeStatus] = {}

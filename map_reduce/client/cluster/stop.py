@@ -29,19 +29,19 @@ from map_reduce.system.machine import read_command_line
 from map_reduce.util.user_folders import cluster_file_path
 
 STOP_S_MAX = 30.0
-"""Nodes that store data first hand over as much as they can."""
+"""Time to wait for nodes to stop. Nodes first hand over as much of their data as they can."""
 
 
 STOP_POLL_S = 0.05
 
 
 def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
-    """Ask all nodes to stop, wait until they have ended, and return a message for people.
+    """Stop all nodes, wait until they have exited, and return a message for the user.
 
     Raises:
-        NoNodeError: there is no cluster.
-        Refused: a node does not accept the order; with certificates, only a node's can give it.
-        ClusterError: after 30 seconds a node is still there, or has restarted; the message names
+        NoNodeError: no cluster was found.
+        Refused: a node rejected the request. With certificates, it requires a node's certificate.
+        ClusterError: a node is still running after 30 seconds, or has restarted. The message names
             it.
     """
     try:
@@ -53,7 +53,7 @@ def stop_cluster(address: str | None, certs: str | Path | None = None) -> str:
     with session:
         nodes = []
         for member in session.members():
-            # A silent node has already gone, or cannot be told.
+            # An unreachable node has either exited already, or cannot receive the request.
             with contextlib.suppress(Unreachable):
                 status = session.peers.request(member.address, GetNode(), NodeStatus)
                 send_admin_request(session, member, StopNode(), "stop")
@@ -76,9 +76,10 @@ def _describe_stopped(count: int) -> str:
 
 
 def _stop_by_signal(address: str | None) -> int:
-    """Stop nodes that cannot be asked, through the ``map-reduce cluster`` that started them.
+    """Send SIGTERM to the local ``map-reduce cluster`` process, for nodes with another protocol.
 
-    Return their number; 0 if they were started in another way. Raises ClusterError.
+    Returns the number of stopped nodes, or 0 if they were started in another way. Raises
+    ClusterError.
     """
     location = find_cluster(address)
     is_local = location is not None and find_origin(location.addresses) == "local"
@@ -104,12 +105,12 @@ def _stop_by_signal(address: str | None) -> int:
 
 
 def _is_cluster_command(pid: int) -> bool:
-    """Whether a process runs ``map-reduce cluster``: another one may have its number by now."""
+    """Return whether ``pid`` is still a ``map-reduce cluster`` process, since pids are reused."""
     return re.search(r"map[-_]reduce\S* cluster\b", read_command_line(pid)) is not None
 
 
 def send_admin_request(session: Session, member: Member, message: Message, command: str) -> None:
-    """Send a message of a ``command`` that only nodes can send. Raises ClusterError."""
+    """Send a request that requires a node's credentials, for ``command``. Raises ClusterError."""
     try:
         session.peers.request(member.address, message, Done)
     except Refused as error:
@@ -120,10 +121,10 @@ def send_admin_request(session: Session, member: Member, message: Message, comma
 
 
 def _is_running(session: Session, node: NodeStatus) -> bool:
-    """Whether the node's process still runs: checked directly on this machine, else by asking
-    it."""
+    """Return whether a node is still running, by checking its pid if it is local, or by a ping."""
     if node.member.address.is_loopback:
-        # A shell that started the nodes may have replaced itself by this process, their parent now.
+        # If the shell that started the nodes has exec'd this process, they are our children, and we
+        # must reap them.
         with contextlib.suppress(ChildProcessError):
             os.waitpid(node.pid, os.WNOHANG)
         try:
@@ -131,7 +132,8 @@ def _is_running(session: Session, node: NodeStatus) -> bool:
         except ProcessLookupError:
             return False
         except PermissionError:
-            pass  # another user's process, so ask it
+            # The process belongs to another user, so fall back to a ping.
+            pass
         else:
             return True
     try:
