@@ -137,8 +137,8 @@ def diagnose_ring(
     ring_size = len(report.census.ring())
     if waiting := waiting_jobs(report.nodes, records):
         job_ids = [*map(short_id, waiting[:JOBS_SHOWN_MAX])]
-        if (left_out := len(waiting) - JOBS_SHOWN_MAX) > 0:
-            job_ids.append(f"and {left_out} more")
+        if (omitted := len(waiting) - JOBS_SHOWN_MAX) > 0:
+            job_ids.append(f"and {omitted} more")
         text = f"jobs wait because most nodes with their records are missing: {', '.join(job_ids)}"
         findings.append(Finding("records", "", text))
     findings += [

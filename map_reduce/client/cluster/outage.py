@@ -149,10 +149,10 @@ def despite_outage(session: Session, call: Callable[[], T]) -> T:
         except ClusterError:
             outage = outage or Outage(session)
             is_silent = session.peers.silences > silences
-            may_pass = session.peers.overdue_at_s > asked_s or (
+            is_transient = session.peers.overdue_at_s > asked_s or (
                 is_silent and _is_elsewhere(session)
             )
-            if not (may_pass and outage.allows_retry(is_silent=True)):
+            if not (is_transient and outage.allows_retry(is_silent=True)):
                 raise
         # Waiting on an event is a sleep that Ctrl-C interrupts immediately.
         threading.Event().wait(RETRY_S)

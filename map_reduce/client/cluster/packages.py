@@ -52,7 +52,7 @@ def ask_for_packages(
 ) -> dict[Member, NodePackages]:
     """Query the nodes for their packages in parallel, omitting nodes that do not respond."""
 
-    def ask(member: Member) -> NodePackages | None:
+    def query(member: Member) -> NodePackages | None:
         try:
             return session.peers.request(
                 member.address, request, NodePackages, timeout_s=ANSWER_S_MAX
@@ -62,18 +62,18 @@ def ask_for_packages(
             return None
 
     with ThreadPoolExecutor(REQUESTS_AT_ONCE, "packages") as threads:
-        answers = zip(members, threads.map(ask, members), strict=True)
-        return {member: answer for member, answer in answers if answer is not None}
+        responses = zip(members, threads.map(query, members), strict=True)
+        return {member: response for member, response in responses if response is not None}
 
 
 def compare_environments(session: Session, members: Sequence[Member]) -> EnvironmentDifferences:
     """Compare all installed packages: between this process and the nodes, and among the nodes."""
-    answers = ask_for_packages(session, members, GetPackages(lists_all=True))
+    responses = ask_for_packages(session, members, GetPackages(lists_all=True))
     own = _without_installers(list_distributions())
     nodes = {
-        member: _without_installers(answer.distributions)
-        for member, answer in answers.items()
-        if answer.has_slots
+        member: _without_installers(response.distributions)
+        for member, response in responses.items()
+        if response.has_slots
     }
     missing_on: dict[frozenset[Member], list[str]] = defaultdict(list)
     for name in sorted({*own}.union(*nodes.values())):
@@ -85,9 +85,9 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
         for without, names in missing_on.items()
     ]
     versions = [*describe_versions(own, nodes, "this environment")]
-    silent = [member for member in members if member not in answers]
-    cure = hints.match_packages(read_origin(answers))
-    return EnvironmentDifferences(len(nodes), versions, missing, silent, cure)
+    silent = [member for member in members if member not in responses]
+    hint = hints.match_packages(read_origin(responses))
+    return EnvironmentDifferences(len(nodes), versions, missing, silent, hint)
 
 
 def read_origin(answers: Mapping[Member, NodePackages]) -> hints.ClusterOrigin:
@@ -111,14 +111,14 @@ def describe_versions(
         for member, versions in nodes.items():
             if name in versions:
                 holders[versions[name]].append(member)
-        places = [f"{own[name]} in {here}"] if name in own else []
-        places += [
+        installs = [f"{own[name]} in {here}"] if name in own else []
+        installs += [
             f"{version} on {list_nodes(members)}"
             for version, members in sorted(holders.items())
             if version != own.get(name)
         ]
-        if len(places) > 1:
-            yield f"{name} is {' and '.join(places)}"
+        if len(installs) > 1:
+            yield f"{name} is {' and '.join(installs)}"
 
 
 def list_nodes(members: Collection[Member]) -> str:

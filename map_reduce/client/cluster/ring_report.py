@@ -113,7 +113,8 @@ def collect_ring_report(session: Session, start: Sequence[Address]) -> RingRepor
         f"{member} is cut off: it owns no keys and answers no requests for them"
         for member in ring_census.cut_off()
     ]
-    not_ideal += [] if ring else ["no node is a member of the ring" if nodes else "no node answers"]
+    if not ring:
+        not_ideal.append("no node is a member of the ring" if nodes else "no node answers")
     not_ideal += compare_with_ideal(ring, session.cluster.successors) + problems
     serving = [member for member in ring if member not in ring_census.cut_off()]
     unwritten = [
