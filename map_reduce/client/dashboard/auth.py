@@ -1,13 +1,14 @@
-"""Decides which requests to the dashboard are allowed.
+"""Authenticates requests to the dashboard.
 
-A link ends in ``#`` and a key. Browsers never send that part, so it is in no log, and no proxy
-sees it. The page's script sends the key once, and gets a *session* for it. The script stores the
-session for its own address, including the port. Cookies are not used: a browser would send them
-to every other server on this host, and also with requests from other sites.
+A dashboard link has a one-time key in its URL fragment, after ``#``. Browsers never send the
+fragment, so the key does not appear in logged or proxied URLs. The page's JavaScript exchanges the
+key for a *session* token, and stores the token for its own origin, which includes the port. Cookies
+are not used, because a browser would send them to every other server on this host, and also with
+cross-site requests.
 
-The browser's headers must also be right. The requested host must be this one (otherwise another
-site's domain that points here could read the page), and the request must come from the page
-itself.
+The request headers are checked as well. The requested host must be this one, since otherwise a site
+whose domain resolves to this host could read the page (DNS rebinding). The request must also come
+from the page itself.
 """
 
 from __future__ import annotations
@@ -24,23 +25,24 @@ KEY_BYTES = 32
 
 
 KEYS_MAX = 200
-"""How many unused links, and how many sessions, are kept. The longest unused are dropped first."""
+"""Maximum number of unused links, and of sessions. The least recently used are evicted first."""
 
 
 LOOPBACK = frozenset({"127.0.0.1", "localhost", "::1"})
 
 
 class Headers(Protocol):
-    """The headers of a request. Names can be in upper or lower case."""
+    """The headers of an HTTP request, with case-insensitive names."""
 
     def get(self, name: str, /) -> str | None: ...
 
 
 class SessionStore:
-    """The valid links and sessions. Safe to use from many threads.
+    """Stores the dashboard's valid link keys and session tokens. Thread-safe.
 
     Args:
-        host_names: names under which a proxy serves the page, besides those of loopback.
+        host_names: the host names under which a proxy serves the page, in addition to loopback
+            names.
     """
 
     def __init__(self, host_names: Iterable[str] = ()) -> None:
@@ -50,11 +52,11 @@ class SessionStore:
         self._sessions: OrderedDict[bytes, None] = OrderedDict()
 
     def new_key(self) -> str:
-        """A new key for a link, which works once."""
+        """Issue a one-time key for a link."""
         return self._issue(self._links)
 
     def redeem(self, key: str) -> str | None:
-        """Exchange a link's key for a session. Returns None if it is invalid or was used before."""
+        """Exchange a link's key for a session token. Return None if the key is invalid or used."""
         with self._lock:
             if self._links.pop(_digest(key), key) is not None:
                 return None
@@ -76,10 +78,12 @@ class SessionStore:
         return key
 
     def refusal(self, headers: Headers, *, opens_page: bool) -> str | None:
-        """Why a request must be refused whatever its session, or None.
+        """Return why a request must be rejected regardless of its session, or None if it is
+        allowed.
 
         Args:
-            opens_page: whether it only opens the page, which has no data: other sites can do so.
+            opens_page: whether the request only loads the static page. That contains no data, so
+                cross-site requests are allowed.
         """
         host = headers.get("Host") or ""
         if host_name(host) not in LOOPBACK | self._proxy_hosts:
@@ -103,12 +107,12 @@ class SessionStore:
 
 
 def _digest(key: str) -> bytes:
-    """The digest to look up, so that the time of a look-up reveals nothing about the key."""
+    """Hash a key for lookups, so that the lookup's timing reveals nothing about stored keys."""
     return hashlib.sha256(key.encode("utf-8", "replace")).digest()
 
 
 def host_name(host: str) -> str:
-    """The name without the port, in lower case; "" if it is invalid."""
+    """Return the lowercase host name without its port, or "" if ``host`` is invalid."""
     try:
         return urlsplit(f"//{host}").hostname or ""
     except ValueError:

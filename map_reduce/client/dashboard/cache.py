@@ -1,9 +1,9 @@
 """Caches the dashboard's responses, so that all open pages share them.
 
-The cluster is asked only if a page wants an answer and the last one is old. Other pages then get
-the same answer. So fifty pages cost the cluster as much as one, and without a page there is no
-cost. The more work an answer needs, the longer it is used. So the questions need only a small
-share (``SHARE_MAX``) of a processor, here and on the node that answers.
+The cluster is queried only if a page requests data and the cached response has expired. So fifty
+open pages put the same load on the cluster as one, and there is no load without an open page. The
+more expensive a response is, the longer it is cached. This limits the queries to a small fraction
+(``SHARE_MAX``) of a processor, both in this process and on the responding node.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 FRESH_S = 1.0
-"""How long an answer is used at least."""
+"""Minimum time for which a response is cached."""
 
 
 SHARE_MAX = 0.02
@@ -34,55 +34,56 @@ CACHED_S_MAX = 5.0
 
 
 QUESTIONS_MAX = 200
-"""How many questions' answers are kept."""
+"""Maximum number of queries whose responses are cached."""
 
 
 OPEN_S = 3.0
-"""A page that has asked this recently is still open, and will ask again soon."""
+"""Time since its last request for which a page is assumed to be open and still polling."""
 
 
 WAIT_S_MAX = 30.0
-"""How long to wait for the first answer to a question that another page has asked."""
+"""Maximum time to wait for a query's first response while another request is fetching it."""
 
 
 class DataSource(Protocol):
-    """The source of the page's data. Safe to use from many threads."""
+    """Provides the data that the dashboard shows. Implementations must be thread-safe."""
 
     def answer(self, question: str) -> Any:
-        """Answer a question with plain values, for JSON.
+        """Return the JSON-serializable data for a query.
 
         Args:
-            question: for example ``jobs``, ``ring`` or ``job/0123…``.
+            question: the query, such as ``jobs``, ``ring`` or ``job/0123…``.
 
         Raises:
-            KeyError: there is no such question.
-            MapReduceError: the question cannot be answered; the error says why.
+            KeyError: the query is unknown.
+            MapReduceError: the data is not available. The message says why.
         """
 
     def cancel(self, job_id: str) -> None:
-        """Cancel a job, without waiting for its end.
+        """Cancel a job, without waiting for it to stop.
 
         Raises:
-            MapReduceError: the job cannot be cancelled; the error says why.
+            MapReduceError: the job cannot be cancelled. The message says why.
         """
 
 
 class CachedResponse(NamedTuple):
-    """An answer as it is sent: JSON packed by gzip, and a tag that identifies it."""
+    """An encoded response: gzip-compressed JSON, and its ETag."""
 
     packed: bytes
     tag: str
     is_final: bool = False
-    """Whether the source was asked after the server began to close."""
+    """Whether the data was requested after the server started to shut down."""
     fetched_s: float | None = None
-    """When its values were fetched, in monotonic seconds. None if it has no values."""
+    """The monotonic time at which the data was fetched, or None if the response has no data."""
 
 
 class _CacheEntry:
     def __init__(self) -> None:
         self.refresh_lock = threading.Lock()
         self.response: CachedResponse | None = None
-        self.values: Any = None  # the last ones without a problem
+        # The most recent data that was fetched successfully.
+        self.values: Any = None
         self.fetched_s: float | None = None
         self.expires_s = 0.0
         self.requested_s = -OPEN_S
@@ -90,11 +91,11 @@ class _CacheEntry:
 
 
 class ResponseCache:
-    """The latest response to each question. Safe to use from many threads.
+    """Caches the latest response to each dashboard query. Thread-safe.
 
     Args:
-        now_s: monotonic seconds.
-        cpu_s: the processor time of the asking thread, in seconds.
+        now_s: returns the monotonic time in seconds.
+        cpu_s: returns the calling thread's CPU time in seconds.
     """
 
     def __init__(
@@ -111,10 +112,13 @@ class ResponseCache:
         self._is_closing = False
 
     def get(self, question: str) -> CachedResponse:
-        """Return ``{"values": …, "problem": ""}``; after a problem, with the last good values.
+        """Return the response to a query, refreshing it if it has expired.
+
+        The body is ``{"values": …, "problem": ""}``. If a refresh fails, it has the error message
+        and the last good values.
 
         Raises:
-            KeyError: there is no such question.
+            KeyError: the query is unknown.
         """
         with self._lock:
             entry = self._entries.setdefault(question, _CacheEntry())
@@ -135,18 +139,19 @@ class ResponseCache:
         )
 
     def age_s(self, response: CachedResponse) -> float:
-        """Return how old the values of a response are."""
+        """Return the age of a response's data, in seconds."""
         return 0.0 if response.fetched_s is None else self._now_s() - response.fetched_s
 
     def mark_sent(self, question: str, response: CachedResponse) -> None:
-        """Note that a page has received this response."""
+        """Record that a response has been sent to a page."""
         with self._lock:
             entry = self._entries.get(question)
         if entry is not None and response.is_final:
             entry.final_sent.set()
 
     def drain(self, timeout_s: float) -> None:
-        """Let open pages see the end: wait until each has received a response made after now."""
+        """Wait until the open pages have received a fresh response, so they show the final
+        state."""
         deadline_s = self._now_s() + timeout_s
         with self._lock:
             self._is_closing = True
@@ -178,7 +183,8 @@ class ResponseCache:
         except MapReduceError as error:
             problem = str(error)
             gone = not isinstance(error, ClusterError)
-        except Exception as error:  # a defect in this library: the page reports it and continues
+        except Exception as error:
+            # This is a bug in the library. The page reports it, and keeps working.
             log.exception("the dashboard cannot answer %s", question)
             problem = f"the dashboard cannot show this ({type(error).__name__}); see its log"
         entry.response = _encode_response(entry.values, problem, gone)._replace(
@@ -189,7 +195,7 @@ class ResponseCache:
 
 
 def _encode_response(values: Any, problem: str, gone: bool) -> CachedResponse:
-    """Encode an answer. ``gone``: repeating the question would be useless."""
+    """Encode a response. ``gone`` means that the error is permanent, so retrying is pointless."""
     text = json.dumps({"values": values, "problem": problem, "gone": gone}, separators=(",", ":"))
     data = text.encode("ascii")
     return CachedResponse(gzip.compress(data, 5, mtime=0), hashlib.sha256(data).hexdigest()[:32])

@@ -1,4 +1,4 @@
-"""Reads the dashboard's data about jobs that run inside this user's scripts."""
+"""Provides the dashboard's data for jobs that run on embedded nodes in this user's scripts."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ from map_reduce.server.status_file import JobPrints, ReportedJob, ScriptJobs, re
 from map_reduce.util.user_folders import scripts_folder
 
 SEEN_MAX = 200
-"""Jobs that are remembered after their script has ended."""
+"""Maximum number of jobs to remember, including those whose scripts have exited."""
 
 
 class ScriptSource:
-    """A ``DataSource`` for jobs inside scripts. Other questions go to the cluster, if any."""
+    """A ``DataSource`` for jobs in local scripts. It forwards other queries to the cluster, if
+    any."""
 
     def __init__(self, cluster: DataSource | None) -> None:
         self._cluster = cluster
@@ -78,7 +79,7 @@ class ScriptSource:
         return {**view, "jobs": jobs, "scripts": len(scripts)}
 
     def _job(self, job_id: str) -> dict[str, Any] | None:
-        """Return the job; None if no script has had it."""
+        """Return the data for a job's page, or None if no local script has run the job."""
         self._scan()
         with self._lock:
             script, job = self._jobs.get(job_id, (None, None))
@@ -89,7 +90,9 @@ class ScriptSource:
             past = msgspec.structs.replace(past, command=command or past.command)
             timeline = past.timeline
             if job and job.tasks and job.status.progress.phase in ENDED:
-                timeline = job.tasks.timeline  # has more details
+                # Prefer the timeline that the script reported, which is more detailed than the
+                # history's.
+                timeline = job.tasks.timeline
             return {**job_page_view(past, None, replicas=1, timeline=timeline), "where": where}
         if job is None:
             return None
@@ -99,8 +102,7 @@ class ScriptSource:
         return {**view, "where": where}
 
     def _prints(self, job_id: str) -> dict[str, Any] | None:
-        """Return the latest lines that a job's tasks have printed; None if no script has had the
-        job."""
+        """Return a job's latest printed lines, or None if no local script has run the job."""
         self._scan()
         with self._lock:
             prints = self._printed.get(job_id)
@@ -116,7 +118,8 @@ class ScriptSource:
         }
 
     def _scan(self) -> list[ScriptJobs]:
-        """Return the running scripts. Jobs of ended scripts stay as they were last seen."""
+        """Read the status files, and return the running scripts. Exited scripts' jobs are
+        retained."""
         try:
             scripts = list(read_status_files(scripts_folder()))
         except OSError as error:

@@ -1,13 +1,13 @@
-"""Serves the dashboard over HTTP on loopback, to users who have its link.
+"""Serves the dashboard over HTTP on the loopback interface, to users who have its link.
 
-    browser ──▶ DashboardServer ──▶ SessionStore       who can ask
+    browser ──▶ DashboardServer ──▶ SessionStore       authenticates requests
                     │
-                    └─────────────▶ ResponseCache ──▶ DataSource, which asks the cluster
+                    └─────────────▶ ResponseCache ──▶ DataSource, which queries the cluster
 
-The page gets all its data from the source. For nodes, the source is a client like any other.
+The page gets all its data from the data source, which the nodes see as an ordinary client.
 
-All addresses are relative, and all requests are plain and answered at once. So a proxy can
-serve the page under any path.
+All URLs are relative, and the page uses plain requests without streaming or long polling. So a
+proxy can serve it under any path.
 """
 
 from __future__ import annotations
@@ -36,34 +36,36 @@ HOST = "127.0.0.1"
 
 
 REQUESTS_MAX = 200
-"""Open connections at a time. If a page's request is ended, the page asks again."""
+"""Maximum number of concurrent connections. A page retries if its request is aborted."""
 
 
 SOCKET_TIMEOUT_S = 10.0
 
 
 REQUEST_S_MAX = WAIT_S_MAX + 2 * SOCKET_TIMEOUT_S
-"""The time limit for a request to arrive, to be answered, and for its answer to be read."""
+"""Time limit for receiving a request, handling it, and sending the response."""
 
 
 KEEP_ALIVE_S = 30.0
-"""How long a page can reuse a connection, which makes requests three times as fast. It is less than
-REQUEST_S_MAX."""
+"""How long a connection is kept alive, which makes requests three times as fast.
+
+It must be less than ``REQUEST_S_MAX``.
+"""
 
 
 BODY_BYTES_MAX = 1000
 
 
 WRITE_BUFFER_BYTES = 1 << 17
-"""Answers up to this size are sent in one piece with their headers, which is faster."""
+"""Size of the write buffer. A response that fits is sent in one write with its headers."""
 
 
 SESSION_HEADER = "X-Map-Reduce-Session"
-"""A custom header: other sites cannot make a browser send it."""
+"""The header that carries the session token. Other sites cannot make a browser send it."""
 
 
 AGE_HEADER = "X-Map-Reduce-Age"
-"""The age of an answer's values in seconds. It is not in the body, whose tag must not change."""
+"""The header with the age of the data in seconds. In the body, the age would change the ETag."""
 
 
 CONTENT_TYPES = {
@@ -88,15 +90,15 @@ HEADERS = {
 
 
 class DashboardServer:
-    """Serves the page until it is closed.
+    """An HTTP server that serves the dashboard until it is closed.
 
     Args:
-        port: the port; 0 chooses a free one.
-        reached_by: host names or whole addresses, such as ``https://jobs.example.org/team/``, under
-            which a proxy serves the page. Links use the first of these addresses.
+        port: the port to listen on, or 0 for any free port.
+        reached_by: the host names or full URLs, such as ``https://jobs.example.org/team/``, under
+            which a proxy serves the page. Links use the first full URL.
 
     Raises:
-        ConfigError: the port is taken.
+        ConfigError: the port is already in use.
     """
 
     def __init__(
@@ -119,15 +121,16 @@ class DashboardServer:
 
     @property
     def address(self) -> str:
-        """The page's address, for browsers that have a session."""
+        """The dashboard's URL without a key, for browsers that already have a session."""
         return f"http://{HOST}:{self._server.server_port}/"
 
     def link(self) -> str:
-        """The page's address with a key that opens it once, in one browser."""
+        """Return a one-time link to the dashboard, which authorizes one browser."""
         return f"{self._outside or self.address}#{self._sessions.new_key()}"
 
     def close(self, timeout_s: float = 0.0) -> None:
-        """Close the server; can be repeated. Open pages get ``timeout_s`` to see the end."""
+        """Close the server, giving open pages ``timeout_s`` to fetch the final state.
+        Idempotent."""
         self._cache.drain(timeout_s)
         self._server.close()
 
@@ -138,7 +141,7 @@ class _PageFile(NamedTuple):
 
 
 def _files() -> dict[str, _PageFile]:
-    """The page's files by name. index.html is also under ""."""
+    """Load and compress the page's static files, by name. index.html is also stored under ""."""
     files = {}
     for file in resources.files("map_reduce.client.dashboard").joinpath("page").iterdir():
         ending = file.name.rpartition(".")[2]
@@ -152,7 +155,8 @@ def _files() -> dict[str, _PageFile]:
 
 class _Handler(BaseHTTPRequestHandler):
     timeout = SOCKET_TIMEOUT_S
-    protocol_version = "HTTP/1.1"  # keeps connections open between requests
+    # HTTP/1.1 keeps connections open between requests.
+    protocol_version = "HTTP/1.1"
     wbufsize = WRITE_BUFFER_BYTES
     server_version = "map-reduce"
     sys_version = ""
@@ -172,12 +176,12 @@ class _Handler(BaseHTTPRequestHandler):
         super().__init__(*details)
 
     def setup(self) -> None:
-        """The base class calls this for each connection."""
+        """Start the keep-alive period. The base class calls this method for each connection."""
         super().setup()
         self._keep_alive_until_s = time.monotonic() + KEEP_ALIVE_S
 
     def do_GET(self) -> None:
-        """Send a file of the page, or an answer: ``/answers/QUESTION``."""
+        """Serve a static file, or the data for a query at ``/answers/QUERY``."""
         path = self.path.partition("?")[0].lstrip("/")
         file = self._files.get(path)
         if refusal := self._sessions.refusal(self.headers, opens_page=file is not None):
@@ -190,8 +194,11 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(path.removeprefix("answers/"))
 
     def do_POST(self) -> None:
-        """``/enter`` with a link's key returns a session, ``/link`` the key of another link.
-        ``/cancel`` with a job's id cancels the job."""
+        """Handle a POST request to ``/enter``, ``/link`` or ``/cancel``.
+
+        ``/enter`` exchanges a link's key for a session token. ``/link`` returns the key for a new
+        link. ``/cancel`` cancels the job whose id is in the body.
+        """
         body = self._body()
         refusal = self._sessions.refusal(self.headers, opens_page=False)
         if refusal is not None:
@@ -226,14 +233,15 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_json(job_id)
 
     def _check_session(self) -> bool:
-        """Whether the request has a valid session. If not, refuse it."""
+        """Return whether the request has a valid session, and send a 401 response if it does
+        not."""
         is_known = self._sessions.is_valid(self.headers.get(SESSION_HEADER, ""))
         if not is_known:
             self._send_text(HTTPStatus.UNAUTHORIZED, "open the page with its link")
         return is_known
 
     def _body(self) -> str | None:
-        """The body, or None if it is too long or has no length."""
+        """Return the request body, or None if it is too long or has no Content-Length."""
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal() or int(length) > BODY_BYTES_MAX:
             return None
@@ -254,8 +262,11 @@ class _Handler(BaseHTTPRequestHandler):
         self._cache.mark_sent(question, response)
 
     def _connection(self) -> str:
-        """Return the value of the header. The connection closes if a request has a body: if nothing
-        reads the body, it would be taken for the next request."""
+        """Return the value of the response's Connection header.
+
+        The connection is closed if the request has a body, because an unread body would be parsed
+        as the next request.
+        """
         has_body = self.headers.get("Content-Length") or self.headers.get("Transfer-Encoding")
         return "close" if has_body or time.monotonic() > self._keep_alive_until_s else "keep-alive"
 
@@ -284,5 +295,5 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.flush()
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """The base class calls this for each request."""
+        """Log a request at debug level. The base class calls this method for each request."""
         log.debug("dashboard: " + format, *arguments)

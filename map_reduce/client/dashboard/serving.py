@@ -1,4 +1,4 @@
-"""Starts the dashboard, for a program or for ``map-reduce dashboard``."""
+"""Starts the dashboard, either from a script or for the ``map-reduce dashboard`` command."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ from map_reduce.system.files import discard_file
 from map_reduce.util.user_folders import state_folder
 
 DRAIN_S_MAX = 2.5
-"""How long an ending program waits for open pages to fetch the end of its jobs."""
+"""Maximum time that an exiting script waits for open pages to fetch its jobs' final state."""
 
 
 def start_dashboard(
     session: Session, started: Collection[Any] = (), port: int = 0
 ) -> DashboardServer:
-    """Serve the page for a cluster that this program uses, until ``session`` is closed.
+    """Serve the dashboard for the session's cluster until ``session`` is closed.
 
     Args:
-        started: handles of the jobs that this program has started.
+        started: the handles of the jobs that this script has started.
 
     Raises:
-        ConfigError: the port is taken.
+        ConfigError: the port is already in use.
     """
 
     def command_of(job_id: str) -> str:
@@ -56,7 +56,7 @@ def serve(
 
     Raises:
         NoNodeError: there is no cluster at the given address.
-        ConfigError: the port is taken, or the certificates cannot be used.
+        ConfigError: the port is already in use, or the certificates cannot be used.
     """
     with contextlib.ExitStack() as cleanup:
         cluster = None
@@ -80,7 +80,7 @@ def serve(
 
 
 def has_screen() -> bool:
-    """Whether a browser would open a window; one inside the terminal would be in the way."""
+    """Return whether a graphical browser can be opened. A text browser would block the terminal."""
     if not sys.stdout.isatty():
         return False
     screens = ("DISPLAY", "WAYLAND_DISPLAY")
@@ -91,21 +91,25 @@ def has_screen() -> bool:
 def open_in_browser(link: str) -> Iterator[None]:
     """Open the link in the user's browser.
 
-    The link is passed in a file that only this user can read. All users of a machine can read a
-    browser's command line, and could open the link first.
+    The link is passed through a file that only this user can read. Other users of the machine can
+    see the browser's command line, and could otherwise use the one-time link first.
     """
-    import webbrowser  # seldom needed
+    # Imported lazily, because it is rarely needed.
+    import webbrowser
 
     folder = state_folder()
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    descriptor, path = tempfile.mkstemp(dir=folder, suffix=".html")  # mode 600
+    # mkstemp creates the file with mode 600.
+    descriptor, path = tempfile.mkstemp(dir=folder, suffix=".html")
     try:
         with open(descriptor, "w", encoding="utf-8") as file:
             file.write(
                 f'<!doctype html><meta http-equiv="refresh" content="0; url={escape(link)}">'
                 f'<a href="{escape(link)}">map-reduce</a>'
             )
-        webbrowser.open(Path(path).as_uri())  # on Windows, an open file can keep others out
+        # Close the file first, because on Windows an open file can be locked against other
+        # processes.
+        webbrowser.open(Path(path).as_uri())
         yield
     finally:
         discard_file(path)

@@ -1,8 +1,9 @@
-"""Fetches the dashboard's data from a cluster, with few requests.
+"""Fetches the dashboard's data from a cluster, with as few requests as possible.
 
-The list of jobs and the picture of a large ring come from the status of each node. At most
-``ASKED_MAX`` nodes are asked at a time, those with the oldest answers first; so a ring of a
-thousand is shown as it was over the last few rounds. Only a job's master is asked about the job.
+The job list and the view of a large ring are built from the status of each node. Each polling round
+queries at most ``ASKED_MAX`` nodes, starting with those that were queried least recently. So the
+view of a thousand-node ring combines the last few rounds. A job's details are requested only from
+its master.
 """
 
 from __future__ import annotations
@@ -61,15 +62,15 @@ ASKED_MAX = 100
 
 
 ROUND_S_MAX = 2.0
-"""Silent nodes take time; a round ends after this, so that the others need not wait for them."""
+"""Time limit for a polling round, so that unresponsive nodes do not delay the others' data."""
 
 
 REFRESH_S = 1.5
-"""Time between two rounds. Pages ask every two seconds."""
+"""Minimum interval between polling rounds. Pages poll every two seconds."""
 
 
 SMALL_RING = 64
-"""In a ring of at most this size, all nodes are asked for every detail."""
+"""Maximum size of a ring that is surveyed in full detail on every refresh."""
 
 
 JOBS_SHOWN_MAX = 200
@@ -79,24 +80,26 @@ RUNS_MAX = 10
 
 
 PRINTS_MAX = 20
+"""Maximum number of jobs whose printed lines are cached."""
 
 
 LINES_MAX = 500
+"""Maximum number of recent printed lines to keep per job."""
 
 
 LINE_MAX = 1000
-"""Limits for printed lines: jobs, latest lines of each job, and characters of a line."""
+"""Maximum number of characters to show of each printed line."""
 
 
 ON_TERMINAL = "they are printed on the terminal of the script"
 
 
 PAST_S = 5.0
-"""Pause between two requests for jobs that have ended."""
+"""Minimum interval between requests for the list of finished jobs."""
 
 
 HEALTH_S_MAX = 10.0
-"""Longest pause between two examinations of the ring for the views of jobs."""
+"""Maximum interval between ring health checks for the job views."""
 
 
 SOURCES_MAX = 200
@@ -107,16 +110,18 @@ LIST_S_MAX = 5.0
 
 
 TOTALS_OLD_S = 3.0
-"""If the counters and the cost of a job are older, the page says from when they are."""
+"""Age of a job's counters and metrics beyond which the page shows when they were fetched."""
 
 
 MASTER_SHARE_MAX = 0.005
-"""To add up the cost of a job, and to list its tasks, the master needs time in proportion to them.
-Each of the two is requested so rarely that it takes at most this share of the master's time."""
+"""Maximum fraction of a master's time to spend on requests for a job's totals, or its task list.
+
+Both requests take time in proportion to the number of tasks, so each is throttled to this fraction.
+"""
 
 
 class NodeStatusCache:
-    """The latest status of each node of a ring. Safe to use from many threads."""
+    """Caches the latest status of each node in a ring. Thread-safe."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -125,17 +130,20 @@ class NodeStatusCache:
         self.nodes: dict[Member, NodeStatus] = {}
         self.silent: dict[Member, str] = {}
         self._asked_s: dict[Member, float] = {}
-        self._refresh_s = 0.0  # time of the next round
+        # The earliest time for the next polling round.
+        self._refresh_s = 0.0
 
     def refresh(self) -> None:
-        """Ask some nodes, beginning with those that have waited longest.
+        """Run one polling round, starting with the nodes that were queried least recently.
 
         Raises:
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         with self._lock:
+            # Only large rings are throttled. A small ring is always queried, because this could be
+            # the last response that a page receives.
             if len(self.members) > SMALL_RING and time.monotonic() < self._refresh_s:
-                return  # a small ring is always asked: this can be the last answer to a page
+                return
             self.members = members = self._session.recent_members()
             for known in (self.nodes, self.silent, self._asked_s):
                 for member in known.keys() - set(members):
@@ -156,17 +164,18 @@ class NodeStatusCache:
             self._refresh_s = time.monotonic() + REFRESH_S
 
     def snapshot(self) -> tuple[tuple[Member, ...], dict[Member, NodeStatus], dict[Member, str]]:
-        """Return the members, their statuses, and why the silent ones are."""
+        """Return the members, their statuses, and the error message for each unresponsive one."""
         with self._lock:
             return self.members, dict(self.nodes), dict(self.silent)
 
     def _priority(self, member: Member) -> tuple[float, Address]:
-        """Sort by age, then by address, so that the first rounds ask nodes all over the ring."""
+        """Return a sort key: last query time, then address, to spread early rounds over the
+        ring."""
         return self._asked_s.get(member, 0.0), member.address
 
 
 class PastJobsCache:
-    """The latest ended jobs, fetched at intervals. Safe to use from many threads."""
+    """Caches the list of recently finished jobs. Thread-safe."""
 
     def __init__(self, source: HistorySource) -> None:
         self.source = source
@@ -175,7 +184,7 @@ class PastJobsCache:
         self._until_s = 0.0
 
     def lines(self) -> list[PastJobLine]:
-        """Return the list. Raises ClusterError."""
+        """Return the recently finished jobs, refreshing them if needed. Raises ClusterError."""
         with self._lock:
             if time.monotonic() >= self._until_s:
                 self._lines = list_past_lines(self.source, JOBS_SHOWN_MAX)
@@ -192,12 +201,12 @@ class PastJobsCache:
 
 
 class ClusterSource:
-    """Answers the page's questions about a cluster. It is a ``DataSource``.
+    """A ``DataSource`` that provides the dashboard's data for a cluster.
 
     Args:
-        where: the name of the cluster, for people.
-        command_of: returns the command that started a job of this process, by its id; "" for
-            others.
+        where: the cluster's display name.
+        command_of: takes a job id, and returns the command that started the job if it belongs to
+            this process, or else "".
     """
 
     def __init__(
@@ -215,7 +224,7 @@ class ClusterSource:
         self._next_health_s = 0.0
 
     def answer(self, question: str) -> Any:
-        """Answer ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
+        """Return the data for the query ``jobs``, ``ring``, ``job/ID`` or ``prints/ID``."""
         kind, _, job_id = question.partition("/")
         if question == "jobs":
             with explaining_outage(self._session):
@@ -240,9 +249,10 @@ class ClusterSource:
             raise JobLostError("no node knows this job any more")
 
     def _recent_health(self) -> ClusterHealth:
-        """Return the health that all views share, and examine the ring if it is old."""
+        """Return the cluster health that all views share, surveying the ring if it is stale."""
         if self._health is None or time.monotonic() >= self._next_health_s:
-            self._next_health_s = time.monotonic() + HEALTH_S_MAX  # other views need not wait
+            # Postpone the next check now, so that other views do not wait for a survey too.
+            self._next_health_s = time.monotonic() + HEALTH_S_MAX
             try:
                 self._ring()
             except ClusterError as error:
@@ -277,7 +287,7 @@ class ClusterSource:
         }
 
     def _ring(self) -> dict[str, Any]:
-        """Return the view of the ring, and note its health."""
+        """Return the view of the ring, and update the cached health."""
         start_s = time.monotonic()
         if (report := self._examine_small_ring()) is not None:
             view = ring_view(report)
@@ -292,7 +302,10 @@ class ClusterSource:
         return view
 
     def _examine_small_ring(self) -> RingReport | None:
-        """Ask all nodes, also if they are cut off; None for a large ring. Raises ClusterError."""
+        """Survey all nodes, even those that are cut off. Return None if the ring is too large.
+
+        Raises ClusterError.
+        """
         try:
             is_small = len(self._session.recent_members()) <= SMALL_RING
         except Unreachable:
@@ -320,7 +333,7 @@ class ClusterSource:
 
 
 class LogTail:
-    """The latest lines that a job's tasks have printed. For one thread at a time."""
+    """The latest lines that a job's tasks have printed. Not thread-safe."""
 
     def __init__(self, session: Session, job_id: str) -> None:
         self._log = JobLog(session, job_id)
@@ -329,7 +342,7 @@ class LogTail:
         self._count = 0
 
     def view(self) -> dict[str, Any]:
-        """Return the lines. Raises ClusterError."""
+        """Fetch any new lines, and return the latest ones for the page. Raises ClusterError."""
         new = self._log.fetch_new(ASKED_MAX)
         self._count += len(new)
         lines = sorted([*self._lines, *new], key=lambda line: line.time_s)
@@ -343,12 +356,13 @@ class LogTail:
 
 
 def merge_with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list[dict[str, Any]]:
-    """Return the jobs of the cluster, running ones first, then jobs that are only remembered."""
+    """Merge the cluster's current jobs with those in its history, running jobs first."""
     ended = {line.job_id: line for line in past}
     merged = []
     for job in jobs:
         line = ended.pop(job["id"], None)
-        # A node that is not the job's master may not know yet that it has ended.
+        # Prefer the history's entry, because a watcher might not know yet that the job has
+        # finished.
         merged.append(
             job if line is None else {**job, **past_job_entry(line), "master": job["master"]}
         )
@@ -357,12 +371,12 @@ def merge_with_past(jobs: list[dict[str, Any]], past: list[PastJobLine]) -> list
 
 
 def sort_jobs(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return running jobs first, then the others, beginning with the last that has ended."""
+    """Sort running jobs first, followed by finished jobs from newest to oldest."""
     return sorted(jobs, key=lambda job: (job["state"] in ENDED, -(job["ended_at_s"] or 0.0)))
 
 
 class JobViewCache:
-    """A job whose page is open. For one thread at a time."""
+    """Fetches and caches the data for one job's page. Not thread-safe."""
 
     def __init__(self, session: Session, source: HistorySource, job_id: str, command: str) -> None:
         self._session = session
@@ -373,9 +387,11 @@ class JobViewCache:
         self._poller = JobPoller(session, job_id, None)
         self._tally = Tally()
         self._figures = Figures()
-        self._totals_at_s = 0.0  # when the sums came, in seconds since 1970
-        self._next_totals_s = 0.0  # when to ask for the sums again
-        self._next_tasks_s = 0.0  # when to ask for the tasks again
+        # When the totals were last received, as a Unix timestamp.
+        self._totals_at_s = 0.0
+        # The monotonic times at which to request the totals and the task list again.
+        self._next_totals_s = 0.0
+        self._next_tasks_s = 0.0
         self._last_tasks: JobTasks | None = None
         self._timeline: Timeline | None = None
         self._ended: dict[str, Any] | None = None
@@ -391,7 +407,8 @@ class JobViewCache:
         except JobLostError:
             return self._view_from_history()
         has_ended = status.progress.phase in ENDED
-        if has_ended or status.figures.attempts:  # only the master adds them up
+        # Only the master computes the totals, so keep the previous ones if this status has none.
+        if has_ended or status.figures.attempts:
             self._tally, self._figures = status.tally, status.figures
             self._totals_at_s = time.time()
         if wants_totals:
@@ -411,8 +428,10 @@ class JobViewCache:
         return job_view
 
     def _view_from_history(self) -> dict[str, Any]:
-        """Return what is remembered of the job, with its whole timeline if it was seen. Raises
-        JobLostError."""
+        """Return the job's page from the history, with the full timeline if it was fetched earlier.
+
+        Raises JobLostError.
+        """
         past = find_past_job(self._history, self._job_id)
         if past is None:
             raise JobLostError("no node knows this job any more")
@@ -422,8 +441,10 @@ class JobViewCache:
         return self._ended
 
     def _tasks(self, status: JobStatus) -> JobTasks | None:
-        """Return the job's tasks; None if it has no master that answers. While it runs, the list
-        can be some seconds old."""
+        """Return the job's tasks, or None if its master does not respond.
+
+        While the job is running, the list can be a few seconds old.
+        """
         if status.master is None:
             return None
         start_s = time.monotonic()
@@ -433,7 +454,8 @@ class JobViewCache:
             reply = self._session.peers.request(
                 status.master.address, GetTasks(self._job_id), JobTasks, NoJob
             )
-        except ClusterError:  # a node of an older version, or one that is about to stop
+        except ClusterError:
+            # The node runs an older version, or is about to stop.
             return None
         self._next_tasks_s = _next_request_s(start_s, LIST_S_MAX)
         self._last_tasks = reply if isinstance(reply, JobTasks) else None
@@ -441,6 +463,6 @@ class JobViewCache:
 
 
 def _next_request_s(start_s: float, pause_s_max: float) -> float:
-    """Return when to repeat a request that began at ``start_s``: the slower, the later."""
+    """Return when to repeat a request sent at ``start_s``. Slower requests are repeated later."""
     now_s = time.monotonic()
     return now_s + min(pause_s_max, (now_s - start_s) / MASTER_SHARE_MAX)

@@ -1,6 +1,6 @@
-"""Converts jobs and the ring to the JSON that the page shows.
+"""Converts jobs and the ring to the JSON that the dashboard page shows.
 
-These functions only compute; they send no requests.
+These functions are pure, and send no requests.
 """
 
 from __future__ import annotations
@@ -60,12 +60,14 @@ ADVICE: Mapping[str, str] = {
     "WorkerDiedError": "If memory ran out, give the workers more memory, or the node fewer slots. "
     "If it was a crash, call the function with this record alone.",
 }
-"""What to do next, by the class of the error, if its message does not say."""
+"""Hints by error class, for errors whose message does not say what to do next."""
 
 
 def failure_view(failure: Failure) -> JsonObject:
-    """Return the parts of its message, as ``execution/failures.py`` writes them. All other lines
-    become ``notes``."""
+    """Parse a failure's message, as written by ``execution/failures.py``, into fields for the page.
+
+    Lines that belong to no other field are collected in ``notes``.
+    """
     what: list[str] = []
     where = on = ""
     frames: list[JsonObject] = []
@@ -112,8 +114,8 @@ def job_page_view(
     """Return everything that a job's page shows.
 
     Args:
-        status: the answer of the job's master, if the job is still there.
-        timeline: used if no node has the job's tasks.
+        status: the status from the job's master, if the cluster still has the job.
+        timeline: the timeline to show if ``tasks`` is None.
     """
     progress = job.progress
     figures = job.figures
@@ -162,7 +164,7 @@ def _progress_view(progress: Progress) -> JsonObject:
 
 
 def _items_view(progress: Progress) -> JsonObject | None:
-    """Return what the progress bar says about the step that runs."""
+    """Return the item counts and failures that the progress bar shows for the current step."""
     if progress.items is None:
         return None
     return {"counts": format_counts(progress), **msgspec.structs.asdict(progress.items.failures)}
@@ -193,7 +195,7 @@ def _steps_view(explanation: Explanation) -> JsonObject | None:
 
 
 def timeline_view(timeline: Timeline) -> JsonObject:
-    """Return rows without names for each value, because there can be thousands."""
+    """Convert a timeline to JSON, with compact tuples for rows, since there can be thousands."""
     return {
         "lanes": [(str(lane.node), lane.slot) for lane in timeline.lanes],
         "spans": [
@@ -236,13 +238,13 @@ def _tasks_view(tasks: JobTasks) -> JsonObject:
 
 
 def job_entry(line: JobLine, master: str) -> JsonObject:
-    """Return a job's entry in the list of jobs. ``master``: "" if no master answers."""
+    """Return a job's entry for the job list. ``master`` is "" if no master responds."""
     waiting_for = [str(address) for address in line.waiting_for]
     return _list_entry(line, ended_at_s=None, master=master, waiting_for=waiting_for)
 
 
 def past_job_entry(line: PastJobLine) -> JsonObject:
-    """Return the entry of a job that is remembered."""
+    """Return the job list entry for a job from the history."""
     return _list_entry(line, ended_at_s=line.ended_at_s, master="", waiting_for=[])
 
 
@@ -266,7 +268,7 @@ def _list_entry(line: JobLine | PastJobLine, **more: Any) -> JsonObject:
 
 
 def ring_view(report: RingReport) -> JsonObject:
-    """Return a small ring, with its copies and the nodes that its members suspect."""
+    """Return the view of a small ring, including replication state and suspected nodes."""
     places = report.census.places
     suspected = {member for place in places for member in (*place.suspects, *place.dead)}
     nodes = []
@@ -302,7 +304,7 @@ def large_ring_view(
     silent: Mapping[Member, str],
     replicas: int,
 ) -> JsonObject:
-    """Return a large ring, whose nodes are asked a few at a time; its copies are not counted."""
+    """Return the view of a large ring, which is polled gradually and has no replication counts."""
     nodes = []
     for number, member in enumerate(members):
         arc = distance(members[number - 1].identifier, member.identifier) or RING_SIZE

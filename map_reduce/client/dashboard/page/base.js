@@ -1,6 +1,6 @@
-// Shared by all views: creates elements, asks the server, and formats numbers.
+// Helpers for all views: creating DOM elements, querying the server, and formatting numbers.
 //
-// Texts from users and their data are added to the page only here, and only as text nodes.
+// User-supplied strings are inserted into the page only here, and only as text nodes.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -21,18 +21,18 @@ export const s = (tag, attributes, ...children) => build(document.createElementN
 
 const COLOUR_CODES = /\x1b\[[0-9;?]*[A-Za-z]/g;
 
-/** A user's text, without codes for terminals. Its writing direction does not affect the text around it. */
+/** Render a user's string without terminal escape codes, isolating its text direction from its surroundings. */
 export const user = (text) => h("bdi", {}, String(text).replace(COLOUR_CODES, ""));
 
-/** A table whose rows become blocks where there is little room. ``columns``: [head, class]. ``rows``: lists of cells. */
+/** Build a table whose rows become blocks on narrow screens. ``columns`` holds [heading, class] pairs, and ``rows`` lists of cells. */
 export const table = (columns, rows) => h("div", { class: "scroll" }, h("table", { class: "stacks" },
   h("thead", {}, h("tr", {}, columns.map(([head, kind]) => h("th", { class: kind, scope: "col" }, head)))),
   h("tbody", {}, rows.map((cells) => h("tr", {}, cells.map((cell, at) => h("td", { class: columns[at][1], "data-head": columns[at][0] }, cell)))))));
 
-/** What the marks of a chart mean. ``entries``: [class of the mark, text]; false ones are left out. */
+/** Build a chart's legend from [CSS class, label] entries. Falsy entries are skipped. */
 export const legend = (...entries) => h("div", { class: "legend" }, entries.filter(Boolean).map(([kind, text]) => h("span", {}, kind && h("i", { class: kind }), text)));
 
-/** Draw a part of the page again if its data has changed. */
+/** Return an update function that redraws ``element`` only if its data has changed. */
 export function part(element, draw) {
   let before;
   return (values) => {
@@ -47,20 +47,20 @@ export function part(element, draw) {
   };
 }
 
-// ---------------------------------------------------------------- the server
+// ---------------------------------------------------------------- server requests
 
 const KEPT_AS = `map-reduce ${location.pathname}`;
 let session = null;
-try { session = localStorage.getItem(KEPT_AS); } catch { /* without storage, it is kept until the page is closed */ }
+try { session = localStorage.getItem(KEPT_AS); } catch { /* Without storage, the session lasts until the page is closed. */ }
 
 export class Closed extends Error {}
 
-/** Exchange the key of a link for a session. */
+/** Exchange a link's one-time key for a session token. */
 export async function enter(key) {
   const reply = await fetch("enter", { method: "POST", body: key });
   if (!reply.ok) return;
   session = await reply.json();
-  try { localStorage.setItem(KEPT_AS, session); } catch { /* see above */ }
+  try { localStorage.setItem(KEPT_AS, session); } catch { /* Without storage, the session lasts until the page is closed. */ }
 }
 
 async function ask(path, options = {}) {
@@ -80,8 +80,8 @@ const SLOW = "The cluster is slow to answer.";
 const NO_ANSWER = "The dashboard does not answer: its program exited, or the connection was lost.";
 
 /**
- * Repeat a question while the page is visible. Returns a function that stops this.
- * ``tell`` gets each new answer, with ``asOf``: when the latest values were fetched, in ms.
+ * Poll a query while the page is visible. Returns a function that stops the polling.
+ * ``tell`` is called with each new response. Its ``asOf`` is the time, in ms, when the data was fetched.
  */
 export function follow(question, seconds, tell) {
   let timer, tag, asOf, ended = false;
@@ -90,7 +90,8 @@ export function follow(question, seconds, tell) {
     if (ended || document.hidden) return;
     let again = seconds;
     const report = (problem, closed) => {
-      tag = undefined; // the next answer must be told, also if it is the same
+      // Forget the ETag, so that the next response is delivered even if it is unchanged.
+      tag = undefined;
       if (!ended) tell({ problem, closed, asOf });
     };
     const late = setTimeout(report, OLD_S * 1000, SLOW);
@@ -114,10 +115,10 @@ export function follow(question, seconds, tell) {
   return () => { ended = true; clearTimeout(timer); document.removeEventListener("visibilitychange", next); };
 }
 
-/** The addresses of the nodes that a cluster's problems are about. */
+/** Return the addresses of the nodes that are affected by the cluster's problems. */
 export const illNodes = (health) => [...new Set((health?.problems ?? []).flatMap((problem) => problem.nodes))];
 
-/** The nodes that the ring has lost, each once. */
+/** Return the nodes that the ring has lost, without duplicates. */
 export const missingNodes = (health) => [...new Map((health?.problems ?? []).flatMap((problem) => problem.missing).map((node) => [node.address, node])).values()];
 
 // ---------------------------------------------------------------- formatting numbers
@@ -151,7 +152,7 @@ export function time(seconds) {
   return `${digits(seconds / 86400)} days`;
 }
 
-/** An estimated time as a round number and its unit. ``round``: Math.floor or Math.ceil. */
+/** Round an estimated duration, and return [number, unit]. ``round`` is Math.floor or Math.ceil. */
 function roughly(seconds, round) {
   const [length, unit] = [[3600, "h"], [60, "min"]].find(([one]) => seconds >= 2 * one) ?? [1, "s"];
   const value = seconds / length;
@@ -161,14 +162,15 @@ function roughly(seconds, round) {
 
 export function left(span) {
   if (!span) return "too early to estimate the time";
-  const [low, high] = [roughly(span[0], Math.floor), roughly(span[1], Math.ceil)]; // so the span only grows
+  // Round outwards, so that the displayed range contains the estimated one.
+  const [low, high] = [roughly(span[0], Math.floor), roughly(span[1], Math.ceil)];
   if (low.join() === high.join()) return `about ${low.join(" ")} left`;
   return `${low[1] === high[1] ? low[0] : low.join(" ")} to ${high.join(" ")} left`;
 }
 
 export const clock = (seconds, timeStyle = "short") => new Date(seconds * 1000).toLocaleString([], { dateStyle: "medium", timeStyle });
 
-/** The time of day, with the date if that is not today. */
+/** Format a timestamp as a time of day, adding the date unless it is today. */
 export function moment(ms) {
   const date = new Date(ms);
   return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString([], { timeStyle: "short" }) : clock(ms / 1000);
@@ -177,7 +179,7 @@ export function moment(ms) {
 export const percent = (share) => `${Math.floor(share * 100)} %`;
 export const sentence = (text) => `${/^[a-z]+ /.test(text) ? text[0].toUpperCase() + text.slice(1) : text}${/[.!?]$/.test(text) ? "" : "."}`;
 
-// ---------------------------------------------------------------- a label beside the pointer
+// ---------------------------------------------------------------- tooltip
 
 const tip = document.getElementById("tip");
 

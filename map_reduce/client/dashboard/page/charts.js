@@ -1,4 +1,4 @@
-// Draws charts as SVG, as wide as there is room.
+// Draws SVG charts that fill the available width.
 
 import { count, many, s, say, short, time } from "./base.js";
 
@@ -15,7 +15,7 @@ const KINDS = {
 
 const STAGE_HEIGHT = 20;
 
-/** A stage above the time line, with as much of its name as fits, and a line where it begins. */
+/** Draw a stage's band above the timeline, with its name truncated to fit and a line at its start. */
 function stageBand(number, name, left, right, height) {
   const letters = Math.floor((right - left - 8) / 6.8);
   const whole = `${number}: ${name}`;
@@ -26,7 +26,7 @@ function stageBand(number, name, left, right, height) {
     text.length <= letters && s("text", { x: left + 5, y: 14 }, text));
 }
 
-/** Which attempts ran where and when: a row for each slot, grouped by node. ``stageNames``: of the stages with tasks, by number. */
+/** Draw the timeline of attempts, with one row per slot, grouped by node. ``stageNames`` maps the numbers of stages with tasks to their names. */
 export function timeline(line, now, phase, width, stageNames = {}) {
   const rows = line.lanes.length;
   if (!rows) return null;
@@ -36,7 +36,8 @@ export function timeline(line, now, phase, width, stageNames = {}) {
   const gap = high > 4 ? 2 : 0;
   const apart = high > 4 ? 7 : high > 2 ? 2 : 0;
   const named = names.size > 1 && high * (rows / names.size) + apart >= 13;
-  const above = named && width <= 560; // there is no room for names beside the rows
+  // On narrow screens, node names go above their rows instead of beside them.
+  const above = named && width <= 560;
   const letters = Math.min(above ? 40 : 30, Math.max(...[...names.keys()].map((node) => node.length)));
   const from = named && !above ? Math.ceil(letters * 7.4) + 12 : 0;
   const top = [];
@@ -91,7 +92,7 @@ export function timeline(line, now, phase, width, stageNames = {}) {
   }));
 }
 
-/** One curve over time; points are [ms, value]. */
+/** Draw a line chart over time, from [ms, value] points. */
 export function curve(points, end, width, label) {
   const height = 120;
   const most = Math.max(...points.map((point) => point[1])) || 1;
@@ -117,7 +118,7 @@ export function curve(points, end, width, label) {
   secondsSteps(end / 1000, width / 90).slice(1).map((tick) => x(tick * 1000) < width - 14 && s("text", { x: x(tick * 1000), y: height + 16, "text-anchor": "middle" }, time(tick))));
 }
 
-/** Sizes as bars, with their mean. */
+/** Draw a bar chart of sizes, with a line at their mean. */
 export function bars(sizes, width, text, name) {
   const height = 120;
   const most = Math.max(...sizes, 1);
@@ -139,7 +140,7 @@ export function bars(sizes, width, text, name) {
   s("text", { x: width, y: 11, "text-anchor": "end" }, `largest ${text(most)}`));
 }
 
-/** The time in each function. Below it are the functions that it called, as wide as their time. */
+/** Draw a flame graph. Each function's width is proportional to its time, and its callees are below it. */
 export function flame(stacks, width) {
   const root = { name: "", seconds: 0, calls: new Map() };
   let deepest = 0;

@@ -1,4 +1,4 @@
-// Shows one job: its progress, its errors and its cost.
+// Shows one job's progress, errors and resource usage.
 
 import { cancelJob, clock, count, follow, h, illNodes, left, legend, many, part, percent, sentence, short, size, table, time, user } from "./base.js";
 import { bars, curve, flame, timeline } from "./charts.js";
@@ -7,13 +7,14 @@ export const ENDED = ["done", "failed", "cancelled"];
 const STATES = { map: "mapping", reduce: "reducing" };
 const IDLE = ["waiting", "skipped", "not run"];
 
-const PROFILE_S_MIN = 0.3; // less is a handful of samples, mostly of the start of a worker
+// A shorter profile has only a few samples, mostly from worker startup.
+const PROFILE_S_MIN = 0.3;
 const SKIPPED_SHOWN_MAX = 5;
 
 export const stateName = (name) => STATES[name] ?? name;
 export const state = (name) => h("span", { class: `state ${name}` }, stateName(name));
 
-/** ``scale``: the length of the time axis, to compare two jobs. */
+/** Show a job's page. ``scale`` is the shared length of the time axis when two jobs are compared. */
 export function jobView(main, id, told, scale = null) {
   const sections = {};
   const section = (name, draw, kind = "section", attributes = { class: "card" }) => {
@@ -45,9 +46,11 @@ export function jobView(main, id, told, scale = null) {
     if (!job) return;
     const style = getComputedStyle(main);
     const whole = main.clientWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight);
-    const frame = innerWidth <= 760 ? 30 : 42; // the frame of a card
+    // The horizontal padding and border of a card, in pixels.
+    const frame = innerWidth <= 760 ? 30 : 42;
     const wide = Math.floor(whole - frame);
-    if (wide < 100) return; // there is no layout yet
+    // Skip drawing until the page has been laid out.
+    if (wide < 100) return;
     const { progress, report, tasks, explanation, pipeline } = job;
     const over = ENDED.includes(job.state);
     let end = (!over && tasks?.now_ms) || (job.masters > 1 && lastMoment(job.timeline)) || progress.elapsed_s * 1000;
@@ -94,7 +97,7 @@ export function jobView(main, id, told, scale = null) {
   return () => { end(); resize.disconnect(); };
 }
 
-// The time line begins with the last master, and the job's time with its submission.
+// The timeline starts when the current master took over, whereas the job's elapsed time starts at submission.
 const lastMoment = (line) => Math.max(0, ...(line?.spans ?? []).map((span) => span[2]), ...(line?.marks ?? []).map((mark) => mark[0]));
 
 function drawTitle(job) {
@@ -135,7 +138,7 @@ function confirmCancel(job) {
   dialog.showModal();
 }
 
-/** The job's nodes that have a problem, and those that it waits for; null if there are none. */
+/** Return the job's unhealthy nodes and the nodes that it is waiting for, or null if there are none. */
 function trouble(job) {
   const used = new Set([job.master, ...(job.timeline?.lanes ?? []).map(([node]) => node)]);
   const nodes = illNodes(job.health).filter((node) => used.has(node));
@@ -157,7 +160,8 @@ function copyButton(text) {
   const button = h("button", { type: "button", onclick: async () => {
     try {
       await navigator.clipboard.writeText(text);
-    } catch { // pages from another machine without encryption have no clipboard
+    } catch {
+      // The clipboard API is unavailable on remote pages that are served without HTTPS.
       getSelection().selectAllChildren(button.previousElementSibling);
       document.execCommand("copy");
     }
@@ -196,7 +200,7 @@ function drawProgress({ state: phase, progress, pipeline, left: span, tasks }) {
   const { calls, items } = progress;
   const hasLaterStages = pipeline && pipeline.current < pipeline.count;
   const parts = pipeline ? [progress.fraction] : [Math.min(1, mapped), phase === "done" ? 1 : Math.max(share(progress.reduces), tasks?.reduced ?? 0)];
-  // The number of map tasks grows while a job runs, since large ones are split. So it is not shown as a total.
+  // The number of map tasks grows as large tasks are divided, so no total is shown.
   const position = pipeline ? h("span", {}, pipeline.position) : legend(
     ["map", `map: ${percent(parts[0])} of the input, ${many(progress.maps[0], "task")} done`],
     ["reduce", progress.reduces[1] > 0 ? `reduce: ${count(progress.reduces[0])} of ${many(progress.reduces[1], "task")} done` : `reduce: ${phase === "done" ? "done" : "not started"}`]);
@@ -255,7 +259,7 @@ function drawTimeline(about) {
   ];
 }
 
-/** Records a second, from the marks of the job's progress. A new master's first marks are ignored: it is still restoring the job's state. */
+/** Compute records per second from the job's progress samples. A new master's first samples are ignored, because it is still restoring the job's state. */
 function pace(marks, end) {
   const least = Math.max(300, end / 40);
   const points = [];
@@ -308,7 +312,8 @@ function drawCost({ at, report, explanation, progress, memory, over }) {
   const shares = [[report.reading_share, "reading"], [report.user_code_share, "in your functions"], [report.grouping_share, "grouping"]]
     .filter(([share]) => share >= 0.005).map(([share, name]) => `${Math.round(share * 100)}\u00a0% ${name}`).join(", ");
   const { calls } = progress;
-  const told = over || report.attempts > 0; // the master adds them up now and then
+  // The master only computes the totals periodically, so a running job might have none yet.
+  const told = over || report.attempts > 0;
   const busy = over && report.busy_workers >= 0.05 && `${report.busy_workers.toFixed(1)} of ${many(report.workers, "worker")} busy on average`;
   return [
     h("h2", {}, "What it costs", !over && told && h("small", {}, "shuffle, disk and processor time are those of finished tasks", asOf(at))),
@@ -364,7 +369,7 @@ function drawRuns(about) {
   ];
 }
 
-/** The lines that the job's tasks have printed. Fetched when the user opens them. */
+/** Build the section for the tasks' printed lines, which are fetched when the user expands it. */
 function prints(id) {
   const lines = h("pre", { class: "prints" });
   const note = h("p", { class: "note" });
@@ -385,7 +390,7 @@ function prints(id) {
   } }, h("summary", {}, "What its tasks print"), note, lines));
 }
 
-/** Two jobs side by side. */
+/** Show two jobs side by side. */
 export function compareView(main, one, other, told) {
   const sides = [h("div", { class: "stack" }), h("div", { class: "stack" })];
   main.replaceChildren(h("div", { class: "columns" }, sides));
@@ -395,7 +400,7 @@ export function compareView(main, one, other, told) {
   return () => ends.forEach((end) => end());
 }
 
-/** A user's text, cut after two lines until it is clicked. */
+/** Render a user's string, truncated to two lines until it is clicked. */
 const clipped = (text) => h("span", { class: "clipped", onclick: ({ currentTarget }) => currentTarget.classList.remove("clipped") }, user(text));
 
 function drawSkipped(about) {

@@ -1,4 +1,4 @@
-// Starts the session, and chooses the view.
+// Entry point of the page: starts the session, and selects the view from the URL.
 
 import { enter, h, moment, newKey, part, sentence, user } from "./base.js";
 import { compareView, jobView } from "./job.js";
@@ -9,7 +9,7 @@ const main = document.getElementById("main");
 const problem = document.getElementById("problem");
 let close = () => {};
 
-/** A problem's description, with its time on the browser's clock: the server can be in another time zone. */
+/** Describe a problem with times in the browser's time zone, which can differ from the server's. */
 function describe({ description, text, missing }) {
   const times = missing.map((node) => node.since_s * 1000).sort((a, b) => a - b).map(moment);
   return times.length ? `${text} (${times[0] === times.at(-1) ? "" : "the first "}since ${times[0]})` : description;
@@ -18,7 +18,7 @@ function describe({ description, text, missing }) {
 const showHealth = part(document.getElementById("health"), (problems) => problems.map((one, at) => h("li", {},
   h("strong", {}, user(sentence(describe(one)))), one.advice && problems[at + 1]?.word !== one.word && [" ", sentence(one.advice)])));
 
-/** Show what all views have in common: the cluster's name, its problems, and whether the data is old. */
+/** Update the elements that all views share: the cluster's name, its problems, and the stale data warning. */
 function told({ values, problem: text, closed, asOf }) {
   if (values) {
     document.getElementById("where").textContent = values.where;
@@ -55,10 +55,11 @@ function show() {
 }
 
 async function begin() {
-  // A link has the page's address, #, a key, and sometimes the path of a view.
+  // The URL fragment of a link holds a key, optionally followed by the path of a view.
   const found = /^#([\w-]{40,})(\/.*)?$/.exec(location.hash);
   if (found) {
-    await enter(found[1]).catch(() => {}); // the view reports it if there is no answer
+    // Errors are ignored here, because the view reports it if the server does not respond.
+    await enter(found[1]).catch(() => {});
     history.replaceState(null, "", `#${found[2] ?? "/"}`);
   }
   show();
@@ -70,12 +71,12 @@ function setTheme(name) {
   document.getElementById("theme").textContent = { light: "Light", dark: "Dark" }[name] ?? "Theme";
 }
 let theme = "";
-try { theme = localStorage.getItem("map-reduce theme") ?? ""; } catch { /* the system's theme is used */ }
+try { theme = localStorage.getItem("map-reduce theme") ?? ""; } catch { /* Without storage, use the system theme. */ }
 setTheme(theme);
 document.getElementById("theme").addEventListener("click", () => {
   theme = themes[(themes.indexOf(theme) + 1) % themes.length];
   setTheme(theme);
-  try { localStorage.setItem("map-reduce theme", theme); } catch { /* the choice is kept until the page is closed */ }
+  try { localStorage.setItem("map-reduce theme", theme); } catch { /* Without storage, the theme lasts until the page is closed. */ }
 });
 
 document.getElementById("share").addEventListener("click", async () => {

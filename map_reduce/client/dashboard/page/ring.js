@@ -1,7 +1,7 @@
-// Shows the nodes: a table of their load, and the ring with the arcs that they own and their copies.
+// Shows a table of the nodes' load, and a diagram of the arcs that each node owns or replicates.
 //
-// The outer ring has the arc that each node owns, in the colour of its place. Further inside, in the
-// same sector, are the arcs that it keeps copies of: those of the nodes before it, one ring each.
+// The outer ring shows each node's own arc, coloured by its position. Each inner ring in the same sector
+// shows an arc that the node replicates, which belongs to one of its predecessors.
 
 import { count, follow, h, illNodes, legend, many, missingNodes, moment, part, percent, s, say, sentence, short, size, table, user } from "./base.js";
 import { ENDED, state } from "./job.js";
@@ -17,7 +17,7 @@ const STATES = { member: "up", silent: "no answer", suspected: "slow to answer",
 
 const point = (at, radius) => [Math.sin(at * 2 * Math.PI) * radius, -Math.cos(at * 2 * Math.PI) * radius].map((one) => one.toFixed(2)).join(" ");
 
-/** The part of a ring from one place to another, clockwise. */
+/** Return the SVG path of a ring sector, running clockwise between two positions. */
 function sector(from, upto, inner, outer) {
   const long = (((upto - from) % 1) + 1) % 1 || 1;
   if (long > 0.9999) return `${sector(0, 0.5, inner, outer)}${sector(0.5, 1, inner, outer)}`;
@@ -90,8 +90,8 @@ function drawLegend(ring) {
 }
 
 /**
- * Draw a large ring with few shapes: an arc and a ray for each node. The ray is longer if more slots are
- * busy. One circle takes all clicks. The table is for keyboards.
+ * Draw a large ring with few shapes: one arc and one ray per node. The ray's length shows how many slots
+ * are busy. A single circle handles all clicks, and keyboard users can use the table instead.
  */
 function drawMany(ring, owners, chosen, choose) {
   const arcs = new Map();
@@ -132,7 +132,7 @@ function drawMany(ring, owners, chosen, choose) {
   ];
 }
 
-/** ``number``: that of its row in the table, or false if there are too many nodes for numbers. */
+/** Draw one node. ``number`` is its row number in the table, or false if there are too many nodes to label. */
 function drawNode(node, number, chosen, choose) {
   const radius = number ? 13 : 5;
   const [x, y] = point(node.at, R).split(" ").map(Number);
@@ -186,7 +186,7 @@ function drawAbout({ ring, chosen }) {
   ];
 }
 
-/** How much of a resource is used, as text and as a bar. ``warns``: it is bad if all is used. */
+/** Show a resource's usage as text and as a bar. If ``warns`` is true, a nearly full bar is highlighted. */
 function meter(usage, text, warns = false) {
   if (!usage?.total) return null;
   const share = Math.min(1, usage.used / usage.total);
