@@ -99,11 +99,9 @@ class SessionStore:
         origin = headers.get("Origin")
         if origin is None or urlsplit(origin).netloc.lower() == host.lower():
             return None
-        return (
-            None
-            if host_name(urlsplit(origin).netloc) in self._proxy_hosts
-            else "requests from other sites are not allowed"
-        )
+        if host_name(urlsplit(origin).netloc) in self._proxy_hosts:
+            return None
+        return "requests from other sites are not allowed"
 
 
 def _digest(key: str) -> bytes:

@@ -190,8 +190,8 @@ class ResponseCache:
         entry.response = _encode_response(entry.values, problem, gone)._replace(
             is_final=is_final, fetched_s=entry.fetched_s
         )
-        rest_s = (self._cpu_s() - before_s) / SHARE_MAX
-        entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, rest_s))
+        cache_s = (self._cpu_s() - before_s) / SHARE_MAX
+        entry.expires_s = self._now_s() + min(CACHED_S_MAX, max(FRESH_S, cache_s))
 
 
 def _encode_response(values: Any, problem: str, gone: bool) -> CachedResponse:

@@ -144,10 +144,10 @@ def _files() -> dict[str, _PageFile]:
     """Load and compress the page's static files, by name. index.html is also stored under ""."""
     files = {}
     for file in resources.files("map_reduce.client.dashboard").joinpath("page").iterdir():
-        ending = file.name.rpartition(".")[2]
-        if ending in CONTENT_TYPES:
+        extension = file.name.rpartition(".")[2]
+        if extension in CONTENT_TYPES:
             files[file.name] = _PageFile(
-                CONTENT_TYPES[ending], gzip.compress(file.read_bytes(), mtime=0)
+                CONTENT_TYPES[extension], gzip.compress(file.read_bytes(), mtime=0)
             )
     files[""] = files["index.html"]
     return files
