@@ -1,4 +1,5 @@
-"""Shows the cluster that a cached job still has its script (``client/jobs/duplicate_jobs.py``)."""
+"""Signals to the cluster that a cached job's script is alive
+(``client/jobs/duplicate_jobs.py``)."""
 
 from __future__ import annotations
 
@@ -19,10 +20,12 @@ log = logging.getLogger(__name__)
 
 
 class Claim:
-    """A request that one node holds open and lists, until it is dropped or this process exits.
+    """A script's claim on a job, in the form of a request that one node holds open and lists.
+
+    The claim lasts until it is dropped or this process exits.
 
     Attributes:
-        is_active: false from :meth:`drop` until the next :meth:`renew`.
+        is_active: False between a call to :meth:`drop` and the next :meth:`renew`.
     """
 
     def __init__(self, peers: Peers, work_key: str, job_id: str, ticket: int) -> None:
@@ -34,14 +37,14 @@ class Claim:
         self._posted_s = 0.0
 
     def renew(self, members: Sequence[Member]) -> None:
-        """Send the request, unless a recent one is open at a node that still responds."""
+        """Send the claim request, unless a recent one is still open on a responsive node."""
         self.is_active = True
         address = min((member.address for member in members), key=self._peers.is_silent)
         is_recent = time.monotonic() - self._posted_s < ATTEND_S
         if (posted := self._posted) is not None and posted.peer == address and is_recent:
             return
         try:
-            # A request can only be posted over an idle connection, which the ping leaves behind.
+            # Posting a request requires an idle connection, so open one with a ping.
             self._peers.send(address, Ping())
         except ClusterError as error:
             log.info("%s cannot be sent to %s: %s", self.name, address, error)
@@ -53,7 +56,7 @@ class Claim:
             self.drop()
 
     def drop(self) -> None:
-        """Close the request's connection."""
+        """Release the claim by closing its request's connection."""
         self.is_active = False
         self._replace(None)
 

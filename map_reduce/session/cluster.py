@@ -1,7 +1,8 @@
-"""Connects a client with a cluster.
+"""Defines :class:`Session`, a client's connection to a cluster.
 
-The cluster is either elsewhere (:func:`connect`) or a ring of one node in this process
-(:func:`map_reduce.session.embedded.embed`): the same node, whose handler is called directly.
+The cluster either runs in other processes (:func:`connect`), or is a single embedded node in this
+process (:func:`map_reduce.session.embedded.embed`). The embedded node runs the same code, but the
+client calls its handler directly.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ from map_reduce.server.configs import ClusterConfig
 from map_reduce.session.waiter import ChangeWaiter
 from map_reduce.system import refuse_on_windows, require_module
 
-if TYPE_CHECKING:  # half of what a client of a ring would import
+# Importing these modules at run time would double what a cluster's client has to import.
+if TYPE_CHECKING:
     from map_reduce.cache.store import CacheStore, ManagedStore
     from map_reduce.dht.blocks.service import RingBlocks
     from map_reduce.dht.records.service import Records
@@ -65,58 +67,66 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MEMBERS_VALID_S = 0.01
-"""How long the list of members is used again, for each member in it. To renew the list of a large
-ring, the client asks every sixteenth node."""
+"""How long the member list is cached, per member in it.
+
+Refreshing the list of a large ring takes a request to every sixteenth node.
+"""
 
 CAPACITY_VALID_S = 1.0
-"""How long the slots of nodes are used again. Small jobs follow one another, and asking each node
-takes longer than submitting a job."""
+"""How long the nodes' slot counts are cached.
+
+Small jobs often run back to back, and querying every node takes longer than submitting a job.
+"""
 
 FOLLOW_S_MIN, FOLLOW_S_MAX = 1.0, 60.0
-"""How old the list can become while a client waits for a job: if it has fewer than ``FEW_MEMBERS``
-members, and if it has more."""
+"""Maximum age of the member list while a client waits for a job.
+
+The first limit applies if the list has fewer than ``FEW_MEMBERS`` members, and the second
+otherwise.
+"""
 
 FEW_MEMBERS = 3
-"""With fewer members, all known ones could soon be gone."""
+"""Ring size below which the member list is refreshed often, since all known members could leave."""
 
 PATIENCE_S = 5.0
-"""How long a node can take to answer before people are told that it is silent."""
+"""How long a node can take to respond before it is reported to the user as unresponsive."""
 
 LATE_READ_S = 0.05
-"""The time to read an answer that has come while nobody waited for it."""
+"""Minimum time allowed for reading the deferred response to a posted request."""
 
 RECENT_S = 10.0
-"""A loop begins with a list of members of this age, and renews it a moment later."""
+"""Maximum age of the member list with which a loop starts. The loop refreshes it soon after."""
 
 LISTED_MAX = 64
-"""In a ring of up to this many nodes, the place of a block is found in the list of members."""
+"""Maximum ring size for which blocks are located in the cached member list, without a lookup."""
 
 
 class OpenLoop(Protocol):
-    """A loop of this script, which ends with its session."""
+    """A running loop of this script, which is closed together with its session."""
 
     is_closing: bool
 
     @property
     def has_calls(self) -> bool:
-        """Whether calls are queued or running, and the loop was not closed."""
+        """Whether the loop is still open and has queued or running calls."""
 
     def close(self) -> None:
-        """Cancel it, unless it has ended."""
+        """Cancel the loop, unless it has already finished."""
 
     def wait(self) -> None:
-        """After that, wait until the nodes know of its end."""
+        """After :meth:`close`, wait until the nodes know that the loop has finished."""
 
 
 class Session:
-    """A client's connection to a cluster, through which it reaches nodes, blocks and records. Safe
-    to use from many threads.
+    """A client's connection to a cluster, with access to its nodes, blocks and records.
+    Thread-safe.
 
     Args:
-        entries: addresses to start lookups from.
-        node: the node in this process, whose blocks and records are used instead of a client's own.
-        remote: whether this node's workers run on other machines or as other users.
-        python: the minor version that the nodes run.
+        entries: the addresses at which lookups start.
+        node: the embedded node, if any. Its block and record stores are used instead of client
+            stores.
+        remote: whether the embedded node's workers run on other machines or as other users.
+        python: the minor version of Python that the nodes run.
     """
 
     def __init__(
@@ -134,22 +144,26 @@ class Session:
         self.peers = peers
         self.python = python
         self.flags = ""
-        """The flags from :func:`flags_for` for this cluster."""
+        """The command-line flags that select this cluster; see :func:`flags_for`."""
         self.is_tunnelled = False
-        """Whether it has connected through ssh, so that a loopback address is another machine's."""
+        """Whether the session goes through ssh, so loopback addresses refer to another machine."""
         self.compresses = False
-        """Whether the blocks of inputs are compressed."""
+        """Whether input blocks are compressed."""
         self.inline: InlinePool | None = None
-        """The pool whose attempts the waiting threads have to run, if no process does that."""
+        """In inline mode, the pool whose attempts the waiting threads must run. Otherwise None."""
         self.reads_tables = False
         self.is_quiet = False
         self.can_pass_options = True
-        """False for the shell and for mrjob, whose users cannot follow a hint about ``Options``."""
-        self.untold_findings: dict[str, str] = {}  # about files: they join the next notice
+        """False for the command line and mrjob, whose users cannot act on hints about ``Options``.
+        """
+        # Findings about input files that have not been reported yet. They are added to the next
+        # notice.
+        self.untold_findings: dict[str, str] = {}
         self.notices: set[str] = set()
-        """What the user was told about files and problems; nothing is told if ``is_quiet``."""
+        """The notices about files and problems that were already shown. ``is_quiet`` disables them.
+        """
         self.plain_loops: set[str] = set()
-        """The ids of the loops whose printed lines count as the script's own output."""
+        """The ids of the loops whose printed lines are treated as the script's own output."""
         self._has_told_of_slow_nodes = False
         self.certificate_name = ""
         """The name in this client's certificate, if it has one."""
@@ -161,24 +175,29 @@ class Session:
         self._walk_problem = ""
         self._walking = threading.Lock()
         self.ill_nodes: dict[Member, NodeStatus] = {}
-        """The nodes that reported problems when they were last asked for their slots."""
+        """The nodes that reported problems in the most recent capacity query."""
         self.dead_nodes: dict[Member, ClusterError] = {}
-        """The members that refused the connection then, with the reason. Slow ones can be busy."""
+        """The members that refused the connection in the most recent capacity query, with the
+        error.
+
+        Slow members are not included, because they might just be busy.
+        """
         self._capacity: tuple[int, dict[Member, float]] = 0, {}
         self._capacity_holds_until_s = -math.inf
-        self._closers = ExitStack()  # runs all of them once, even if one fails
+        # The ExitStack runs each closer exactly once, even if another closer fails.
+        self._closers = ExitStack()
         for closer in closers:
             self._closers.callback(closer)
         if node is None:
             self.blocks, self.records = self._open_client_stores()
         self.open_jobs: dict[str, str] = {}
-        """The names, by id, of this script's jobs that were neither seen to end nor released."""
+        """The names of this script's jobs, by id, until they are seen to finish or are released."""
         self.loops: set[OpenLoop] = set()
-        """The loops of this script whose ends the nodes do not know yet."""
+        """This script's loops that the nodes still consider to be running."""
         self.claims: dict[str, Claim] = {}
         """The claims on this script's unfinished cached jobs, by job id."""
         self.loop_capacities: dict[Member, LoopCapacity] = {}
-        """What the nodes have last said of their slots."""
+        """The slot and GPU counts that each node reported most recently."""
         self._lock = threading.Lock()
         self._unread: list[tuple[Posted, Callable[[], object]]] = []
         self._closers.callback(self.settle)
@@ -200,8 +219,9 @@ class Session:
 
     @cached_property
     def uploads(self) -> Uploads:
-        """Sends large data to a cluster that is not in this process."""
-        from map_reduce.session.uploads import Uploads  # late: small jobs do not need it
+        """The uploader for sending large data to an external cluster."""
+        # Imported lazily, because small jobs do not need it.
+        from map_reduce.session.uploads import Uploads
 
         uploads = Uploads(self.peers, self.blocks)
         self._closers.callback(uploads.close)
@@ -209,7 +229,7 @@ class Session:
 
     @property
     def changes(self) -> ChangeListeners:
-        """Tells of news of the jobs and loops of a node in this process."""
+        """The listeners for changes to the embedded node's jobs and loops."""
         assert self._node is not None
         return self._node.lending.changes
 
@@ -219,8 +239,10 @@ class Session:
 
     @property
     def patient_peers(self) -> Peers:
-        """For reports to people, in which a busy node must not count as silent. A node of another
-        cluster, at an old address of ours, does."""
+        """Peers with a longer timeout, so that reports do not show a busy node as unresponsive.
+
+        A node of another cluster at a former member's address does count as unresponsive.
+        """
         timeout_s = max(PATIENCE_S, self.peers.timeout_s)
         return self.peers.for_cluster(self.cluster_id).with_timeout(timeout_s)
 
@@ -242,10 +264,10 @@ class Session:
 
     @property
     def cache(self) -> CacheStore:
-        """The cache that this cluster's jobs use, with the answers of all loops that have ended.
+        """The cache that this cluster's jobs use, including the call results of all finished loops.
 
         Raises:
-            ConfigError: the workers are those of another engine.
+            ConfigError: the workers belong to an external engine.
         """
         if self._remote:
             raise ConfigError(
@@ -258,8 +280,9 @@ class Session:
 
     @cached_property
     def ring_cache(self) -> ManagedStore:
-        """The cache of a cluster that is not in this process."""
-        from map_reduce.cache.ring_requests import CacheRequests  # late: few jobs have a cache
+        """The cache store of an external cluster."""
+        # Imported lazily, because few jobs use the cache.
+        from map_reduce.cache.ring_requests import CacheRequests
         from map_reduce.server.cache import open_ring_cache, open_shared_cache
 
         if self.cluster.shared_cache_folder:
@@ -271,13 +294,15 @@ class Session:
         )
 
     def _open_client_stores(self) -> tuple[RingBlocks, Records]:
-        import random  # late, like the others: an embedded node needs none of them for a loop
+        # These are imported lazily, because a loop on an embedded node needs none of them.
+        import random
         import secrets
 
         from map_reduce.dht.blocks.service import RingBlocks
         from map_reduce.dht.records.service import Records
 
-        incarnation = secrets.randbits(63)  # a new number, as a node takes from its clock
+        # A client needs a unique incarnation number too. Nodes derive theirs from the clock.
+        incarnation = secrets.randbits(63)
         records = Records(
             peers=self.peers,
             clock=MonotonicClock(),
@@ -294,12 +319,13 @@ class Session:
         return blocks, records
 
     def with_retries(self, call: Callable[[], T], *, outlasts_overload: bool = True) -> T:
-        """Call a function that needs answers from nodes. If nodes are silent they may be busy, so
-        call it again, with longer deadlines each time. If they are gone, raise its exception at
-        once.
+        """Return ``call()``, retrying with growing timeouts while nodes do not respond.
+
+        Unresponsive nodes might just be busy. If the nodes are gone, the error is raised
+        immediately.
 
         Raises:
-            Unreachable: the nodes were silent for 30 seconds, or for 10 minutes if they accept
+            Unreachable: the nodes did not respond for 30 seconds, or for 10 minutes if they accept
                 connections and ``outlasts_overload`` is true.
         """
         start_s = time.monotonic()
@@ -320,8 +346,11 @@ class Session:
                     ) from error
 
     def waits_for_slow_nodes(self, start_s: float) -> bool:
-        """Whether a wait that began at ``start_s`` goes on because nodes accept connections but
-        answer late or not at all. If it lasts, the user is told."""
+        """Return whether to extend a wait that started at ``start_s``, because nodes are slow.
+
+        Slow nodes accept connections, but respond late or not at all. After a while, the user is
+        warned.
+        """
         now_s = time.monotonic()
         seen_s = max(self.peers.overdue_at_s, self.peers.slow_answer_at_s)
         are_slow = seen_s > max(start_s, now_s - CLUSTER_SILENT_S)
@@ -332,12 +361,12 @@ class Session:
         return True
 
     def tell_of_slow_nodes(self, warn: Callable[[str], None] = log.warning) -> None:
-        """Tell the user, once, why the script waits."""
+        """Warn the user, once per session, that the script is waiting for slow nodes."""
         with self._lock:
             was_told = self._has_told_of_slow_nodes
             self._has_told_of_slow_nodes = True
         if not was_told:
-            # The near end of a tunnel accepts connections for any host.
+            # The local end of an ssh tunnel accepts connections even if the remote host is down.
             off = " Through ssh, a machine that is off looks the same." if self.is_tunnelled else ""
             warn(
                 "nodes of the cluster are slow: they accept connections, but do not answer in "
@@ -346,10 +375,10 @@ class Session:
             )
 
     def locate(self, target: Identifier) -> tuple[Member, ...]:
-        """Return the owner of a place on the ring, and its successors. Raises Unreachable.
+        """Return the owner of a position on the ring, and its successors. Raises Unreachable.
 
-        Of the known nodes, the one nearest to the place is asked first, and silent ones last. If
-        all nodes are known, as after :meth:`members`, this takes one request.
+        The known node closest to the position is queried first, and unresponsive nodes last. If all
+        nodes are known, such as after :meth:`members`, the lookup takes one request.
         """
         from map_reduce.dht.ring.lookup import lookup
 
@@ -360,21 +389,26 @@ class Session:
         return perform(lookup(target, likeliest), self.peers.ask)
 
     def locate_cached(self, place: Identifier) -> tuple[Member, ...]:
-        """Return the same as :meth:`locate`, often without a request. The list can be slightly
-        stale: the ring moves a block to its right nodes later."""
+        """Like :meth:`locate`, but use the cached member list unless the ring is large.
+
+        A slightly stale list is acceptable, because the ring later moves each block to the correct
+        nodes.
+        """
         if len(self.last_members) > LISTED_MAX:
             return self.locate(place)
         members = self.listed_members()
         return tuple(sorted(members, key=lambda member: distance(place, member.identifier)))
 
     def listed_members(self) -> tuple[Member, ...]:
-        """Return the members, from a list that can be a second old. Raises Unreachable."""
+        """Return the members from a cached list, which can be a second old. Raises Unreachable."""
         is_valid = time.monotonic() < self._walked_s + CAPACITY_VALID_S
         return self.last_members if is_valid else self.recent_members()
 
     def members(self) -> tuple[Member, ...]:
-        """Return all members, in ring order; later lookups can start at any of them. Raises
-        Unreachable."""
+        """Survey the ring, and return all members in ring order. Raises Unreachable.
+
+        Later lookups can start at any of these members.
+        """
         from map_reduce.dht.ring.survey import successors_request, survey
 
         def try_asking(peer: Address) -> Message | ClusterError:
@@ -389,7 +423,7 @@ class Session:
                 raise reply
             return self.peers.ask(ask) if reply is None else reply
 
-        # The survey of a small ring asks its first and its last member, so ask both at once.
+        # Surveying a small ring queries its first and last members, so query both concurrently.
         entries = self._entries
         ends = (entries[0], entries[-1]) if 1 < len(entries) <= self.cluster.successors else ()
         replies = dict(zip(ends, map_at_once(try_asking, ends), strict=True))
@@ -401,10 +435,13 @@ class Session:
         return members
 
     def recent_members(self) -> tuple[Member, ...]:
-        """Return the members, for frequent callers: in a ring of 1,000 nodes the list can be ten
-        seconds old. Raises Unreachable."""
+        """Return the members, rate-limiting surveys for frequent callers. Raises Unreachable.
+
+        In a ring of 1,000 nodes, the list can be ten seconds old.
+        """
         asked_s = time.monotonic()
-        with self._walking:  # other threads wait, and get the same list or error
+        # Concurrent callers wait here, and share the result or error of one survey.
+        with self._walking:
             if time.monotonic() < self._walk_holds_until_s:
                 return self.last_members
             if asked_s < self._walk_failed_s:
@@ -416,18 +453,25 @@ class Session:
                 raise
 
     def hold_s_max(self, waited_s: float) -> float:
-        """How long a node can hold its answer to a client that has waited for a job for so long,
-        and should then call :meth:`follow_members`. A new ring grows within seconds."""
+        """Return the maximum long-poll time for a client that has waited ``waited_s`` for a job.
+
+        After the poll, the client should call :meth:`follow_members`, as a new ring grows within
+        seconds.
+        """
         return max(FOLLOW_S_MIN, waited_s) if self._knows_few_members() else math.inf
 
     def follow_members(self) -> None:
-        """Renew the list of members if it is old. Otherwise the nodes that a waiting client knows
-        could all go, while others have its job."""
+        """Refresh the member list if it is stale.
+
+        Otherwise, all nodes that a waiting client knows could leave, while its job continues on
+        other nodes.
+        """
         age_s = time.monotonic() - self._walked_s
         is_old = age_s > (FOLLOW_S_MIN if self._knows_few_members() else FOLLOW_S_MAX)
         if self._node is None and is_old and self._walking.acquire(blocking=False):
             try:
-                with suppress(Unreachable):  # the next answer shows whether this matters
+                # If the cluster really is unreachable, the caller's next request will report that.
+                with suppress(Unreachable):
                     self.members()
             finally:
                 self._walking.release()
@@ -436,36 +480,42 @@ class Session:
         return len(self.last_members) < FEW_MEMBERS
 
     def count_slots(self) -> int:
-        """Return the number of slots. An embedded node need not create its ring for that."""
+        """Return the total number of slots, without forcing an embedded node to create its ring."""
         return self.capacity()[0] if self._node is None else self._node.workers.pool.slots
 
     def capacity(self) -> tuple[int, dict[Member, float]]:
-        """Return the number of worker processes of all nodes, and about how many bytes each node
-        owns; both can be a second old."""
+        """Return the total number of slots, and the approximate number of bytes that each node
+        owns.
+
+        Both values can be a second old.
+        """
         if time.monotonic() >= self._capacity_holds_until_s:
             self._renew_capacity()
         return self._capacity
 
     def _renew_capacity(self) -> None:
-        """The members have seldom changed, so ask the known ones while the list is renewed."""
+        """Refresh the member list, and concurrently query the known members, which rarely
+        change."""
         known = self.last_members
         renew = partial(self.with_retries, self.members)
         if self.is_embedded or not known:
             self.ask_nodes(renew())
             return
-        self._read_posted()  # it frees their connections
+        # Reading the outstanding responses frees their connections for reuse.
+        self._read_posted()
         calls: list[Callable[[], object]] = [renew, partial(self.ask_nodes, known)]
         try:
             map_at_once(lambda call: call(), calls)
         except BaseException:
             self._capacity_holds_until_s = -math.inf
             raise
-        _, answered = self._capacity  # none in an outage, which only the renewal has waited out
+        # During an outage, no node has responded, because only the survey retries until it is over.
+        _, answered = self._capacity
         if not answered or {*self.last_members} != {*known}:
             self.ask_nodes(self.last_members)
 
     def ask_nodes(self, members: Sequence[Member]) -> None:
-        """Ask all members for their capacity and their problems."""
+        """Query the members for their capacity and problems, and cache the results."""
         slots = 0
         stored_bytes: dict[Member, float] = {}
         ill: dict[Member, NodeStatus] = {}
@@ -491,22 +541,23 @@ class Session:
         self.dead_nodes = dead
 
     def ask_status(self, member: Member) -> NodeStatus | ClusterError:
-        """Return a node's status, or the reason why it does not answer."""
+        """Return a node's status, or the error if the request fails."""
         try:
             return self.peers.request(member.address, GetNode(), NodeStatus)
         except ClusterError as error:
             return error
 
     def read_later(self, posted: Posted, retry: Callable[[], object]) -> None:
-        """Note a request whose answer nobody waits for. If it turns out not to be Done, ``retry``
-        repeats the request."""
+        """Register a posted request whose response will be read later.
+
+        If the response is not ``Done``, ``retry`` is called to repeat the request.
+        """
         self._read_posted()
         with self._lock:
             self._unread.append((posted, retry))
 
     def settle(self) -> None:
-        """Return when the nodes have executed all posted requests. Call this before asking for
-        jobs."""
+        """Wait until the nodes have executed all posted requests. Call this before listing jobs."""
         self._await_closing_loops()
         self._read_posted()
 
@@ -535,33 +586,40 @@ class Session:
 
     @property
     def is_embedded(self) -> bool:
-        """Whether the cluster is a node in this process, which ends with it."""
+        """Whether the cluster is an embedded node, which runs and exits with this process."""
         return self._node is not None
 
     def expect_tables(self) -> None:
-        """Let the workers of a node in this process import pyarrow, while the script does so."""
+        """Preload pyarrow for the embedded node's workers, while the script is importing it too."""
         spawner = None if self._node is None else self._node.workers.spawner
         if spawner is not None and not self.reads_tables:
             self.reads_tables = True
             spawner.preload(["pyarrow"])
 
     def expect_work(self, tasks: int | None = None) -> None:
-        """Start the worker processes of a node in this process, while ``tasks`` tasks are being
-        prepared. None means one per slot."""
+        """Start the embedded node's workers early, while ``tasks`` tasks are being prepared.
+
+        If ``tasks`` is None, one worker is started per slot.
+        """
         if self._node is not None:
             self._node.workers.pool.expect(tasks)
 
     def listen(self, listener: Callable[[str, Sequence[WrittenLine]], None]) -> None:
-        """Call ``listener`` with the lines that reach this process, by job: all those of its own
-        node, and from a cluster those of ``plain_loops``."""
+        """Call ``listener`` with the job id and the printed lines whenever task output is received.
+
+        An embedded node delivers all output. A cluster delivers only the output of ``plain_loops``.
+        """
         self.show_lines = listener
         if self._node is not None:
             self._node.lending.printed.listener = listener
 
     @contextmanager
     def hearing(self, name: str) -> Iterator[ChangeWaiter]:
-        """Listen for changes of a job, or a check: from the node in this process, or else from the
-        nodes that are asked."""
+        """Yield a :class:`ChangeWaiter` for the job or check called ``name``.
+
+        An embedded node notifies the waiter directly. With an external cluster, the waiter
+        long-polls.
+        """
         if self._node is None:
             yield ChangeWaiter(threading.Event(), is_notified=False)
         elif (pool := self.inline) is None:
@@ -580,8 +638,10 @@ class Session:
         return self._closed
 
     def check_usable(self) -> None:
-        """Raise ClusterError if this was closed, or if this is a fork of the process that made
-        it. An embedded node also restores its temporary folder, in case that was cleaned."""
+        """Raise ClusterError if the session is closed, or was inherited by a forked process.
+
+        This also recreates an embedded node's temporary folder, in case a cleanup has deleted it.
+        """
         if os.getpid() != self._owner_pid:
             raise ClusterError(
                 f"this connection to a cluster belongs to process {self._owner_pid}, and this "
@@ -599,22 +659,21 @@ class Session:
                 ) from error
 
     def stop_calls(self) -> None:
-        """Stop the calls of a node in this process, and return when their answers are stored."""
+        """Stop the embedded node's calls, and wait until their results have been stored."""
         if self._node is not None and os.getpid() == self._owner_pid:
             self._node.stop_calls()
 
     def end_claim(self, job_id: str) -> None:
-        """Drop and forget the claim on a job, if there is one."""
+        """Release the claim on a job, if there is one."""
         if (claim := self.claims.pop(job_id, None)) is not None:
             claim.drop()
 
     def close_first(self, closer: Callable[[], None]) -> None:
-        """Call this function on closing, before anything else ends."""
+        """Register a function to call on close, before any previously registered cleanup."""
         self._closers.callback(closer)
 
     def close(self) -> None:
-        """Close the session. A second call does nothing, and neither does a call in a fork of the
-        process that opened it."""
+        """Close the session. Does nothing if it is already closed, or in a forked process."""
         if os.getpid() == self._owner_pid:
             self._closed = True
             for job_id in self.claims.copy():
@@ -629,11 +688,11 @@ class Session:
 
 
 def flags_for(address: str | None, certs: str | Path | None) -> str:
-    """Return the flags with which a ``map-reduce`` command finds the same cluster; "" for a
-    discovered one."""
+    """Return the ``map-reduce`` flags that select the same cluster, or "" if it was discovered."""
     flags = "" if address is None else f" --address {address}"
     if certs is not None:
-        import shlex  # seldom needed
+        # Imported lazily, because it is rarely needed.
+        import shlex
 
         flags += f" --certs {shlex.quote(str(certs))}"
     return flags
@@ -647,7 +706,7 @@ def connect_to_location(
     compression: int = 1,
     silent_s_max: float | None = None,
 ) -> Session:
-    """Connect as a client to a cluster that was found for ``address``, with its credentials.
+    """Connect to the cluster at ``location``, which was discovered or resolved from ``address``.
 
     Args:
         compression: the value of ``MR_COMPRESSION``.
@@ -678,12 +737,14 @@ def connect_to_location(
         if login is not None:
             transport.connect_ahead(location.addresses)
         session = connect(location.addresses, transport, silent_s_max)
-    except BaseException as error:  # Ctrl-C, too, must not leave connections and threads behind
+    except BaseException as error:
+        # Close the connections and threads even after Ctrl-C.
         transport.close()
         folder = None if certs or location.certs_folder else certs_in_use()
         if folder is None or not isinstance(error, NoNodeError) or CERTS_VARIABLE not in str(error):
             raise
-        # It is probably another node of the cluster in use.
+        # The node probably belongs to the currently selected cluster, so retry with that cluster's
+        # certificates.
         return connect_to_location(
             location, address, folder, compression=compression, silent_s_max=silent_s_max
         )
@@ -697,7 +758,7 @@ def connect_to_location(
 
 
 def _advise_upgrade(protocol: int, addresses: Sequence[Address]) -> str:
-    """Say how to upgrade the older side, if the nodes at ``addresses`` speak another protocol."""
+    """Return a hint on upgrading the client or the nodes, whichever has the older protocol."""
     from map_reduce.dht.transport.protocol_version import PROTOCOL_NUMBER
     from map_reduce.server.discovery import find_origin
     from map_reduce.util.hints import UPGRADE_CLIENT, upgrade_nodes
@@ -710,13 +771,14 @@ def _advise_upgrade(protocol: int, addresses: Sequence[Address]) -> str:
 def connect(
     addresses: Sequence[Address], transport: Transport, silent_s_max: float | None = None
 ) -> Session:
-    """Connect as a client to the first of ``addresses`` that answers.
+    """Connect to the cluster through the first of ``addresses`` that responds.
 
-    Its nodes can run another version of Python. They answer all requests, but functions and results
-    can only be sent between equal minor versions, so check ``Session.python`` before sending any.
+    The nodes can run a different version of Python. They handle all requests, but functions and
+    results can only be exchanged between equal minor versions, so check ``Session.python`` before
+    sending any.
 
     Raises:
-        NoNodeError: see :func:`contact_cluster`; the message has all addresses and errors.
+        NoNodeError: see :func:`contact_cluster`. The message lists all addresses and their errors.
     """
     defaults = ClusterConfig()
     timeout_s = defaults.request_timeout_s
@@ -728,7 +790,8 @@ def connect(
     except NoNodeError as error:
         if error.other_protocol:
             error.args = (f"{error}. {_advise_upgrade(error.other_protocol, addresses)}",)
-        if error.untrusted:  # the message has the cure, which is not to start the node
+        # The message already explains the fix, and a hint to start the node would be misleading.
+        if error.untrusted:
             raise
         raise NoNodeError(
             f"no node answers: {error}. Start it; if it is frozen, restart it; or use another "
@@ -745,8 +808,10 @@ def connect(
 
 
 def _canonical_address(peers: Peers, address: Address) -> Address:
-    """Return the address by which the ring knows a node; a client may have used another name. If
-    the node does not answer in time, return the given one."""
+    """Return the address under which the ring knows a node, since the client might use an alias.
+
+    If the node does not respond in time, ``address`` is returned unchanged.
+    """
     from map_reduce.dht.transport.resolver import is_ip_address
 
     if is_ip_address(address.host):
@@ -758,7 +823,7 @@ def _canonical_address(peers: Peers, address: Address) -> Address:
 
 
 def _parse_settings(reply: Cluster) -> ClusterConfig:
-    """Return the cluster's settings, without those that this version does not know."""
+    """Return the cluster's settings, ignoring any that this version does not know."""
     known = {field.name for field in fields(ClusterConfig)}
     settings: dict[str, Any] = {n: v for n, v in reply.settings.items() if n in known}
     return ClusterConfig(**settings)

@@ -31,7 +31,7 @@ WATCH_INTERVAL_S = 0.2
 
 
 def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
-    """Start a ring, write the cluster file, and wait for Ctrl-C or the end of all nodes.
+    """Start a ring, write the cluster file, and wait until Ctrl-C or until all nodes have exited.
 
     Raises:
         NoNodeError: a node did not start.
@@ -46,7 +46,8 @@ def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
         content = cluster.cluster_file()
         write_cluster_file(content, path)
         try:
-            # This line comes last, so a program that waits for it finds the cluster file written.
+            # Print this last, so that the cluster file exists by the time another program sees the
+            # line.
             print(
                 f"a ring of {nodes} is up; ServerInterface() finds it through {path}",
                 flush=True,
@@ -65,10 +66,10 @@ def run_in_foreground(nodes: int, first_port: int, slots: int | None) -> int:
 
 
 def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
-    """Start a ring in the background; return when it is ready.
+    """Start a ring in the background, and return once it is ready.
 
     Raises:
-        NoNodeError: the ring did not start; the message has the path of the log.
+        NoNodeError: the ring did not start. The message includes the path of the log.
     """
     path = cluster_file_path()
     refuse_second_cluster(path)
@@ -101,10 +102,10 @@ def run_detached(nodes: int, first_port: int, slots: int | None) -> int:
 
 
 def refuse_second_cluster(path: Path) -> None:
-    """Refuse to start if the cluster file names a running cluster, because it would be overwritten.
+    """Check that the cluster file, which is about to be overwritten, lists no running cluster.
 
     Raises:
-        ConfigError: the file names a cluster that answers, or is damaged.
+        ConfigError: the file refers to a running cluster, or is corrupt.
     """
     content = read_cluster_file(path)
     if content is None:
@@ -117,7 +118,8 @@ def refuse_second_cluster(path: Path) -> None:
     except NoNodeError as error:
         if error.other_protocol:
             raise ConfigError(f"{path} names a cluster that is still running. {error}") from None
-        return  # that cluster has ended
+        # The cluster in the file is no longer running.
+        return
     finally:
         transport.close()
     raise ConfigError(

@@ -1,12 +1,11 @@
-"""Runs a node inside the user's own process: a ring of one node, with its client.
+"""Runs an embedded node, a single-node ring in the user's own process, and opens a session to it.
 
-The client calls the node's handler directly, in its own thread. So no deadline can pass while
-another thread of the script holds the interpreter's lock, and no other thread of the node needs
-that lock before there is an answer.
+The client calls the node's handler directly, in the calling thread. So a request cannot time out
+while another thread of the script holds the GIL, and no node thread needs the GIL to respond.
 
-Workers are forked from a fork server, which takes as long to start as this process takes to
-import the modules of a node. So the fork server starts first, before the settings are read,
-and the imports run meanwhile. For this reason the module imports little.
+Workers are forked from a fork server, which takes about as long to start as this process takes to
+import the node's modules. So the fork server is started first, before the settings are read, and
+the imports overlap with it. For the same reason, this module has few top-level imports.
 """
 
 from __future__ import annotations
@@ -27,32 +26,34 @@ if TYPE_CHECKING:
     from map_reduce.session.cluster import Session
 
 HOST, PORT = "embedded", 1
-"""The host name shows in error messages that the node is embedded. Nothing listens there."""
+"""Placeholder address that identifies the embedded node in error messages. Nothing listens on it.
+"""
 
 LAUNCH_VARIABLES = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
-"""Settings that change how workers are started."""
+"""Environment variables that affect how workers are started."""
 
 
 def prestart_interpreter() -> PrestartedInterpreter | None:
-    """Start the interpreter of the fork server for :func:`embed`; None if :func:`embed` has to do
-    that itself."""
+    """Start the fork server's interpreter early, or return None to leave that to :func:`embed`."""
     if not HAS_FORK_SERVER or any(os.environ.get(name) for name in LAUNCH_VARIABLES):
         return None
     try:
         return PrestartedInterpreter(inherited_state(), worker_environment())
-    except OSError:  # the error is reported when a worker is needed
+    except OSError:
+        # The error will be reported when a worker is needed.
         return None
 
 
 def embed(
     cluster: ClusterConfig, config: NodeConfig, prestarted: PrestartedInterpreter | None = None
 ) -> Session:
-    """Start a node in this process, and return the session of its client.
+    """Start an embedded node, and return a session that is connected to it.
 
     Raises:
-        ConfigError: a setting cannot be used.
+        ConfigError: a setting is invalid.
     """
-    from dataclasses import replace  # late: for a quick start
+    # Imported lazily, to keep startup fast.
+    from dataclasses import replace
 
     from map_reduce.server.worker_pool import open_pool, start_workers_early
 
@@ -68,7 +69,7 @@ def embed(
 
 
 def embed_inline(cluster: ClusterConfig, config: NodeConfig) -> Session:
-    """Start a node in this process whose attempts run in the threads that wait for them."""
+    """Start an embedded node in inline mode, where the waiting threads run the attempts."""
     from dataclasses import replace
 
     from map_reduce.server.worker_pool import NodeWorkers
@@ -84,7 +85,7 @@ def embed_inline(cluster: ClusterConfig, config: NodeConfig) -> Session:
 
 
 def embed_with(workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> Session:
-    """Start a node in this process whose workers are elsewhere; the node closes them."""
+    """Start an embedded node that uses the given workers, and closes them when it is closed."""
     from dataclasses import replace
 
     config = replace(config, host=HOST, port=PORT)
@@ -96,7 +97,7 @@ def _open_session(cluster: ClusterConfig, config: NodeConfig, workers: NodeWorke
     from map_reduce.dht.transport.standalone import StandaloneTransport
     from map_reduce.messages.identifiers import Address
     from map_reduce.server.script_node import ScriptNode
-    from map_reduce.session.cluster import Session  # late: for a quick start
+    from map_reduce.session.cluster import Session
 
     node = ScriptNode(workers, cluster, config)
     here = Address(HOST, PORT)
@@ -107,7 +108,8 @@ def _open_session(cluster: ClusterConfig, config: NodeConfig, workers: NodeWorke
         entries=[here],
         cluster=cluster,
         cluster_id=node.cluster_id,
-        closers=[node.close, peers.cut_off],  # the last one first
+        # Closers run in reverse order.
+        closers=[node.close, peers.cut_off],
         node=node,
         remote=workers.remote is not None,
     )

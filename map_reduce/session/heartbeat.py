@@ -1,4 +1,4 @@
-"""Shows a node that this script exists (``docs/decisions/0062-absent-scripts.md``)."""
+"""Signals to a node that this script is alive (``docs/decisions/0062-absent-scripts.md``)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from map_reduce.messages.base import Message
 from map_reduce.messages.identifiers import Member
 
 ATTEND_S = 60.0
-"""How often a script attends anew, since a network can lose the connection unnoticed."""
+"""Interval for resending the liveness request, since a network can silently drop a connection."""
 
 ATTEND_END_S_MAX = 0.5
 
@@ -21,8 +21,11 @@ SEND_S_MAX = 5.0
 
 
 class Attendance:
-    """Keeps a held request open at a node. No thread waits for its answer, so no timeout
-    closes its connection while the script is stopped, or holds the GIL."""
+    """Keeps a request open on a node, to signal that the script is alive.
+
+    No thread waits for the response, so no timeout can close the connection while the script is
+    suspended or holds the GIL.
+    """
 
     def __init__(self, peers: Peers, member: Member, message: Message) -> None:
         self._peers = peers
@@ -32,7 +35,7 @@ class Attendance:
         self._posted_s = -math.inf
 
     def renew(self) -> bool:
-        """Send the request if it is due, over an idle connection. Returns whether one is open."""
+        """Resend the request over an idle connection if it is due. Return whether one is open."""
         if time.monotonic() - self._posted_s > ATTEND_S and (
             posted := self._peers.post(self._address, self._message, SEND_S_MAX)
         ):
@@ -41,10 +44,12 @@ class Attendance:
         return self._posted is not None
 
     def await_answer(self) -> None:
-        """After the end of the loop, read the answer, so that the next loop has the connection."""
+        """Read the response after a loop finishes, so that the next loop can reuse the
+        connection."""
         if (posted := self._posted) is not None:
             self._posted, posted.deadline = None, time.monotonic() + ATTEND_END_S_MAX
-            with suppress(ClusterError):  # then the connection is closed
+            # If the read fails, the connection is closed instead of being reused.
+            with suppress(ClusterError):
                 posted.read()
 
     def drop(self) -> None:

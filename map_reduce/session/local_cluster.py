@@ -32,20 +32,20 @@ WHOLE_POLL_S = 0.05
 
 
 class LocalCluster:
-    """``nodes`` node processes that form one ring. The whole ring runs when the constructor
-    returns.
+    """A ring of node processes on this machine. The constructor returns once the ring is complete.
+
+    The nodes exit when this object is closed, or if this process dies.
 
     Args:
         nodes: the number of nodes.
-        first_port: first of a series of ports; 0 takes free ones. The port of
-            ``MR_METRICS_ADDRESS`` also begins a series.
-        slots: worker processes of each node; by default the nodes share the processors.
-        output: destination of the nodes' output; None: this process's own output.
-
-    The nodes end when this object is closed, and if this process dies.
+        first_port: the first of consecutive ports for the nodes, or 0 for any free ports. The
+            metrics ports are also consecutive, starting at the port in ``MR_METRICS_ADDRESS``.
+        slots: the number of workers per node. By default, the processors are divided among the
+            nodes.
+        output: where the nodes' output goes. If None, they inherit this process's streams.
 
     Raises:
-        NoNodeError: a node did not start; its message is on its standard error.
+        NoNodeError: a node did not start. It writes the reason to its standard error.
     """
 
     def __init__(
@@ -57,7 +57,8 @@ class LocalCluster:
         output: Output = None,
     ) -> None:
         self.nodes: list[NodeProcess] = []
-        self._processes: list[subprocess.Popen[bytes]] = []  # also of nodes that still start
+        # Unlike self.nodes, this list includes the nodes that are still starting.
+        self._processes: list[subprocess.Popen[bytes]] = []
         self._slots = slots or max(1, processors() // nodes)
         self._output = output
         self._metrics = parse_metrics_address(os.environ.get("MR_METRICS_ADDRESS", "").strip())
@@ -90,8 +91,7 @@ class LocalCluster:
         return launch
 
     def _await_stable_ring(self) -> str:
-        """Wait until each node knows its neighbours, and can give tasks to all nodes. Return the
-        cluster's id."""
+        """Wait until the ring is ideal and each node knows all others. Return the cluster's id."""
         transport = PyroTransport(credentials())
         try:
             session = connect([self.nodes[0].address], transport)
@@ -118,7 +118,8 @@ class LocalCluster:
     def _know_all(self, session: Session) -> bool:
         try:
             statuses = [session.peers.request(n.address, GetNode(), NodeStatus) for n in self.nodes]
-        except Unreachable:  # a busy node is asked again
+        except Unreachable:
+            # The node might be busy, and the caller will retry.
             return False
         return all(status.nodes_known == len(self.nodes) for status in statuses)
 
@@ -128,14 +129,15 @@ class LocalCluster:
         return ClusterFile(self.cluster_id, addresses, os.getpid(), token_file)
 
     def running(self) -> list[NodeProcess]:
-        """Return the nodes whose processes have not ended."""
+        """Return the nodes whose processes are still running."""
         return [node for node in self.nodes if node.process.poll() is None]
 
     def close(self) -> None:
-        """Stop all nodes: ask them, wait 1.5 seconds, kill the rest. Returns when all have
-        ended."""
+        """Terminate all nodes, kill any that remain after 1.5 seconds, and wait for them to
+        exit."""
         terminate_all(self._processes)
-        remove_abandoned()  # of nodes that were killed
+        # Remove the temporary folders that killed nodes have left behind.
+        remove_abandoned()
 
     def __enter__(self) -> LocalCluster:
         return self

@@ -23,7 +23,7 @@ START_S_MAX = 60.0
 STOP_S_MAX = 1.5
 
 Output = int | IO[bytes] | None
-"""Destination of a node's output, as for subprocess; None: this process's own output."""
+"""Target for a node's output, as in :mod:`subprocess`. None inherits this process's streams."""
 
 
 @dataclass
@@ -35,10 +35,10 @@ class NodeProcess:
 
 
 def program_command() -> list[str]:
-    """Return the command that runs ``map-reduce`` of this installation.
+    """Return the command line that runs this installation's ``map-reduce``.
 
-    ``python -m`` looks in the current folder first. In a clone it would find the source, which can
-    be another version, and lacks the compiled part.
+    ``python -m`` searches the current folder first. In a source checkout, it would import the
+    source tree, which can be a different version and has no C extension.
     """
     here = Path("map_reduce")
     own = Path(__file__).parents[1]
@@ -49,14 +49,14 @@ def program_command() -> list[str]:
 
 
 class NodeLaunch:
-    """A node process that is starting.
+    """A node process that is starting up.
 
     Args:
-        port: 0 takes a free one.
-        join: members of the ring to join; empty to begin one.
-        slots: number of worker processes.
-        data_folder: folder for its data; None: a temporary folder.
-        settings: environment variables that are added to this process's own.
+        port: the port to listen on, or 0 for any free port.
+        join: the addresses of members of the ring to join. If empty, the node starts a new ring.
+        slots: the number of worker processes.
+        data_folder: the node's data folder. If None, a temporary folder is used.
+        settings: environment variables to set in addition to the inherited ones.
     """
 
     def __init__(
@@ -80,12 +80,14 @@ class NodeLaunch:
         try:
             self.process = subprocess.Popen(
                 command,
-                stdin=subprocess.PIPE,  # the lifeline: it closes whenever this process ends
+                # This pipe is the node's lifeline, which closes however this process exits.
+                stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
                 pass_fds=[ready_child],
                 env={**os.environ, **(settings or {})},
-                start_new_session=True,  # only this process gets Ctrl-C, and stops the nodes
+                # Only this process should receive Ctrl-C. It then stops the nodes.
+                start_new_session=True,
             )
         except BaseException:
             os.close(self._ready)
@@ -94,10 +96,10 @@ class NodeLaunch:
             os.close(ready_child)
 
     def await_ready(self) -> NodeProcess:
-        """Return the node as soon as it has reported its address. Call this once.
+        """Wait until the node has reported its address, and return it. Call this only once.
 
         Raises:
-            NoNodeError: the process ended before that, or took longer than ``START_S_MAX``.
+            NoNodeError: the process exited first, or took longer than ``START_S_MAX``.
         """
         try:
             readable, _, _ = select.select([self._ready], [], [], START_S_MAX)
@@ -114,7 +116,8 @@ class NodeLaunch:
 
 
 def terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Ask all processes to end, wait, and kill the rest. Returns when all have ended."""
+    """Send SIGTERM to the processes, kill any that do not exit in time, and wait for all of
+    them."""
     for process in processes:
         if process.poll() is None:
             process.send_signal(signal.SIGTERM)

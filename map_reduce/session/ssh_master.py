@@ -1,15 +1,17 @@
-"""Makes one login with the user's ssh, keeps it open, and has it forward connections to nodes.
+"""Opens an ssh connection with the user's ssh client, and forwards connections to nodes through it.
 
     client ── Unix socket ──▶ ssh ══ jump hosts ══▶ sshd of a host ── TCP ──▶ any node
 
-Each port of a node gets a Unix socket when it is first needed (``ssh -O forward``). The sockets are
-in a folder that only this user can enter.
+Each node address gets a Unix socket when it is first needed (``ssh -O forward``). The sockets are
+in a folder that only this user can access.
 
-ssh accepts a local connection before it asks the server. If the server cannot connect, ssh writes
-the reason into its log, and then closes the connection. The log does not name the connection.
+ssh accepts a local connection before it contacts the server. If the server cannot connect to the
+node, ssh logs the reason, and then closes the connection. The log does not say which connection
+has failed.
 
-A shell beside ssh waits for the end of a pipe that only this process holds, and then removes the
-folder and ends ssh. So nothing stays behind, even if this process is killed while the host hangs.
+A watchdog shell runs alongside ssh, and reads from a pipe that only this process holds. When the
+pipe closes, the shell removes the folder and terminates ssh. So nothing is left behind, even if
+this process is killed while the host hangs.
 """
 
 from __future__ import annotations
@@ -43,22 +45,24 @@ from map_reduce.util.ssh_config import HostConfig
 
 OPTIONS = (
     "ControlMaster=yes",
-    *("ServerAliveInterval=2", "ServerAliveCountMax=3"),  # a silent host is left after 8 s
-    "Compression=no",  # what TLS has encrypted does not shrink
+    # Disconnect from an unresponsive host after 8 seconds.
+    *("ServerAliveInterval=2", "ServerAliveCountMax=3"),
+    # The traffic is encrypted with TLS, so it cannot be compressed.
+    "Compression=no",
 )
 
 CONNECT_TIMEOUT_S = 10
-"""For a host that has no ``ConnectTimeout`` in the user's configuration."""
+"""Connect timeout for hosts that have no ``ConnectTimeout`` in the user's ssh configuration."""
 
 LOGIN_S_MAX = 20.0
-"""How long a login can take beyond its ``ConnectTimeout``."""
+"""Time allowed for an ssh login, in addition to the host's ``ConnectTimeout``."""
 
 LOGIN_POLL_S = 0.01
 FORWARD_S_MAX = 10.0
 CLOSE_S_MAX = 2.0
 
 PROBE_S_MAX = 2.0
-"""How long a server can take to say that it forbids forwarding."""
+"""Maximum time to wait for an ssh server to report that it forbids forwarding."""
 
 LOG_BYTES_MAX = 1 << 16
 
@@ -71,33 +75,35 @@ _GUARD = (
 _FAILURE = re.compile(r"open failed: (.*)")
 _PLAIN_HOST = re.compile(r"[\w.:-]+", re.ASCII)
 _PLAIN_FOLDER = re.compile(r"[\w/.-]{1,55}", re.ASCII)
-"""The path of a socket has at most 104 bytes, and ssh gives ":", "%" and "$" a meaning."""
+"""Matches folders that are safe for sockets: paths have 104 bytes at most, and ssh treats ":", "%"
+and "$" specially.
+"""
 
 
 class TunnelError(OSError):
-    """A host does not forward connections. The message says why, and what to do."""
+    """An ssh host does not forward connections. The message explains why, and how to fix it."""
 
 
 class TunnelDeniedError(TunnelError):
-    """The host answers, but refuses the login or the forwarding."""
+    """The ssh host is reachable, but rejects the login or the forwarding."""
 
 
 class LoginDeniedError(TunnelDeniedError):
-    """The host answers, but refuses the login."""
+    """The ssh host is reachable, but rejects the login."""
 
 
 def describe_target(address: Address) -> str:
-    """Return an address as ssh takes it for a forwarding. Raises TunnelError."""
+    """Format an address as the target of an ssh port forwarding. Raises TunnelError."""
     if not _PLAIN_HOST.fullmatch(address.host):
         raise TunnelError(f"ssh cannot forward to a host with the name {address.host!r}")
     return f"[{address.host}]:{address.port}"
 
 
 class SshMaster:
-    """The login at one host, which begins at once. Safe to use from many threads.
+    """An ssh master connection to one host. The constructor starts the login. Thread-safe.
 
     Raises:
-        OSError: the process or its folder cannot be made.
+        OSError: the ssh process or its folder cannot be created.
     """
 
     def __init__(self, route: SshRoute, host: HostConfig) -> None:
@@ -124,7 +130,9 @@ class SshMaster:
                     stdin=subprocess.PIPE,
                     stdout=subprocess.DEVNULL,
                     stderr=log,
-                    start_new_session=True,  # Ctrl-C is for us; and jump hosts ignore BatchMode
+                    # Detach ssh from the terminal, so that it does not receive Ctrl-C and cannot
+                    # prompt the user. Jump hosts ignore BatchMode.
+                    start_new_session=True,
                 )
             undo.pop_all()
         _MASTERS.add(self)
@@ -134,7 +142,7 @@ class SshMaster:
         return self._process.poll() is None
 
     def await_login(self, nodes: Sequence[Address]) -> None:
-        """Return when the host is ready to forward to such nodes. Raises TunnelError."""
+        """Wait until the host is ready to forward connections to ``nodes``. Raises TunnelError."""
         limit_s = self._timeout_s + LOGIN_S_MAX
         until_s = time.monotonic() + limit_s
         while not os.path.exists(self._control):
@@ -142,12 +150,13 @@ class SshMaster:
                 raise self._explain_end()
             if time.monotonic() > until_s:
                 raise self._explain_delay(f"no login within {limit_s:g} s")
-            time.sleep(LOGIN_POLL_S)  # ssh gives no other sign
+            # Poll for the control socket, because ssh gives no other sign of a successful login.
+            time.sleep(LOGIN_POLL_S)
         self._probe(nodes, PROBE_S_MAX)
         self.check_permitted(self.failures_since(0))
 
     def accepts(self, address: Address, timeout_s: float) -> bool:
-        """Whether a node answers there. Not for several threads at once."""
+        """Return whether a node accepts connections at ``address``. Not thread-safe."""
         mark = self.mark_log()
         try:
             has_ended = self._probe([address], timeout_s)
@@ -156,17 +165,19 @@ class SshMaster:
         return has_ended and not self.failures_since(mark) and self.is_running
 
     def _probe(self, nodes: Sequence[Address], timeout_s: float) -> bool:
-        """Send nothing to each, and return whether ssh or a node ends a connection in time."""
+        """Open an empty connection to each node, and return whether any is closed in time."""
         with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
             for address in nodes:
                 sock = stack.enter_context(self.connect(address))
-                with contextlib.suppress(OSError):  # it has ended already
+                # The other side might have closed the connection already.
+                with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_WR)
                 selector.register(sock, selectors.EVENT_READ)
             return bool(selector.select(timeout_s))
 
     def connect(self, address: Address) -> socket.socket:
-        """Return a socket whose bytes go to the address, if it accepts them. Raises TunnelError."""
+        """Return a socket forwarded to ``address``, which can still refuse it. Raises
+        TunnelError."""
         path = self._sockets.get(address) or self._forward(address)
         sock = socket.socket(socket.AF_UNIX)
         try:
@@ -201,18 +212,19 @@ class SshMaster:
             return self._sockets[address]
 
     def mark_log(self) -> int:
-        """Return the place in the log for :meth:`failures_since`."""
+        """Return the current offset in ssh's log, for :meth:`failures_since`."""
         try:
             return os.path.getsize(self._log)
-        except FileNotFoundError:  # closed
+        except FileNotFoundError:
+            # The log is deleted when the master is closed.
             return 0
 
     def failures_since(self, mark: int) -> list[str]:
-        """Return why the server has not made connections."""
+        """Return the reasons for all forwarding failures that ssh logged after offset ``mark``."""
         return [reason.strip() for reason in _FAILURE.findall(self._read_log(mark))]
 
     def check_permitted(self, failures: Sequence[str]) -> None:
-        """Raise TunnelDeniedError if one of the failures is a prohibition."""
+        """Raise TunnelDeniedError if a failure shows that the server forbids forwarding."""
         if any(reason.startswith(FORBIDDEN) for reason in failures):
             raise TunnelDeniedError(
                 "its ssh server forbids forwarding; allow it (AllowTcpForwarding, "
@@ -225,7 +237,8 @@ class SshMaster:
             with open(self._log, "rb") as log:
                 log.seek(max(mark, os.fstat(log.fileno()).st_size - LOG_BYTES_MAX))
                 return log.read().decode(errors="replace")
-        except FileNotFoundError:  # closed
+        except FileNotFoundError:
+            # The log is deleted when the master is closed.
             return ""
 
     def _explain_end(self, cause: str = "no answer") -> TunnelError:
@@ -243,12 +256,12 @@ class SshMaster:
         return TunnelError(f"ssh failed ({cause}); {RAISE_TIMEOUT}{advice}")
 
     def release(self) -> None:
-        """Close this process's end of the pipe."""
+        """Close this process's end of the watchdog shell's pipe."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
     def close(self) -> None:
-        """End ssh, and with it all connections."""
+        """Terminate ssh, which closes all forwarded connections."""
         self.release()
         try:
             self._process.wait(CLOSE_S_MAX)
@@ -263,7 +276,7 @@ _MASTERS: weakref.WeakSet[SshMaster] = weakref.WeakSet()
 
 
 def _release_all() -> None:
-    """A child that outlives this process must not keep ssh alive."""
+    """Close the watchdog pipes after a fork, so that the child process cannot keep ssh alive."""
     for master in _MASTERS:
         master.release()
 

@@ -1,15 +1,18 @@
-"""Reaches the nodes of a cluster directly if it can, and otherwise through ssh.
+"""Connects to a cluster's nodes directly if possible, and otherwise through ssh.
 
-A tunnel has one *way* at a time: the direct one, or a login at one host. That is the user's
-(``user_master.py``) if it reaches a node, and otherwise a new one (``ssh_master.py``). If there is
-no way, a thread *searches*: it tries the nodes' ports, and a moment later one host after another,
-without waiting for those that are slow. The first success is the new way.
+A tunnel uses one *path* at a time: either direct connections, or an ssh login on one host. The
+login is the user's existing master (``user_master.py``) if that can reach a node, and otherwise a
+new one (``ssh_master.py``). While there is no path, a thread *searches* for one. It first tries the
+nodes' ports, and shortly afterwards one host after another, without waiting for slow attempts. The
+first attempt to succeed becomes the new path.
 
-A login is lost when its ssh ends, or its host has been silent for some seconds. The direct way is
-lost when a connection fails. If only that node was at fault, the search finds the others at once.
+A login is lost when its ssh process exits, or its host has not responded for a few seconds. The
+direct path is lost when a connection fails. If only that one node was down, the search immediately
+finds the others.
 
-Requests wait for a way until their deadline, and then fail as if the node were silent. Only a
-refusal that came over a working way counts as one, since it tells that a node has ended.
+Requests wait for a path until their deadline, and then fail as if the node were unresponsive. A
+connection is reported as refused only if the refusal came over a working path, because a refusal
+implies that the node has exited.
 """
 
 from __future__ import annotations
@@ -53,26 +56,26 @@ L = TypeVar("L", bound=Login)
 CONNECT_S_MAX = 3.0
 
 HEAD_START_S = 0.3
-"""How long the nodes' ports are tried alone, so that a direct client starts no ssh."""
+"""Delay before the first ssh login, so that a client with direct access never starts ssh."""
 
 NEXT_HOST_S = 2.0
-"""How long a login can take before another begins beside it."""
+"""How long to wait for one ssh login before trying the next host in parallel."""
 
 SEARCH_PAUSE_S = 2.0
-"""The pause after a search that has failed."""
+"""Delay between a failed search for a path to the nodes and the next search."""
 
 DENIED_PAUSE_S = 60.0
-"""How long a host that has denied a login is left alone: servers ban clients that insist."""
+"""Delay before retrying a host that denied a login, since servers ban persistent clients."""
 
 DIRECT_VALID_S = 1.0
-"""For so long after the direct way was found, a failure is the fault of the node."""
+"""Time after finding the direct path during which a failure is blamed on the node, not the path."""
 
 NODES_TRIED_MAX, HOSTS_TRIED_MAX, NODES_PROBED_MAX = 16, 8, 3
-"""Limits for one search. The next one goes on with other hosts."""
+"""Maximum numbers of nodes and hosts to try in one search. The next one tries other hosts."""
 
 
 class Tunnel:
-    """A ``Dialer`` for the cluster of these nodes. Safe to use from many threads."""
+    """A ``Dialer`` that connects to a cluster's nodes directly or through ssh. Thread-safe."""
 
     def __init__(self, route: SshRoute, nodes: Sequence[Address]) -> None:
         self._route = route
@@ -82,19 +85,25 @@ class Tunnel:
         self._owner_pid = os.getpid()
         self._changed = threading.Condition()
         self._way: Way | None = None
-        self._masters: set[Login] = set()  # all that are not closed
-        self._problems: dict[str, OSError] = {}  # by host
-        self._told: set[str] = set()  # since the way was lost
-        self._searches = 0  # that have ended
+        # All logins that have not been closed yet.
+        self._masters: set[Login] = set()
+        # The latest error for each host.
+        self._problems: dict[str, OSError] = {}
+        # The problems that have been reported since the last path was lost.
+        self._told: set[str] = set()
+        # The number of completed searches.
+        self._searches = 0
         self._denied_until_s: dict[str, float] = {}
         self._found_s = self._failed_s = -math.inf
         self._is_searching = self._is_closed = False
 
     def open(self) -> Login | None:
-        """Find the first way, which can take longer than a request; return it unless it is direct.
+        """Find the initial path, and return its ssh login, or None if the path is direct.
+
+        This can take longer than a request's timeout.
 
         Raises:
-            NoNodeError: there is no way.
+            NoNodeError: the nodes cannot be reached directly or through any host.
         """
         with self._changed:
             self._begin_search()
@@ -109,7 +118,7 @@ class Tunnel:
             raise error
 
     def _describe_problems(self) -> str:
-        """Return why the hosts that were tried do not forward."""
+        """Describe why each host that was tried does not forward connections."""
         names: dict[str, list[str]] = {}
         with self._changed:
             for name, problem in sorted(self._problems.items()):
@@ -118,7 +127,7 @@ class Tunnel:
 
     @contextlib.contextmanager
     def dial(self, address: Address, deadline: float) -> Iterator[socket.socket]:
-        """See ``Dialer``."""
+        """Yield a socket that is connected to ``address``. See ``Dialer``."""
         way, mark, sock = self._connect(address, deadline)
         try:
             yield sock
@@ -131,7 +140,7 @@ class Tunnel:
                 self._nodes.append(address)
 
     def _connect(self, address: Address, deadline: float) -> tuple[Way, int, socket.socket]:
-        """Return the way, the place in its log before the connection, and the socket."""
+        """Connect to a node, and return the path used, its prior ssh log offset, and the socket."""
         valid_since_s = time.monotonic() - DIRECT_VALID_S
         while True:
             way = self._await_way(deadline)
@@ -149,7 +158,7 @@ class Tunnel:
                     raise NotConnected(str(error)) from error
 
     def _explain_end(self, master: Login, mark: int) -> OSError:
-        """Return the error for a forwarded connection that has ended before the greeting."""
+        """Return the error for a forwarded connection that was closed before the handshake."""
         ended = ConnectionLost(f"the connection through {master.name} was closed", midway=False)
         if isinstance(master, UserMaster):
             return ended
@@ -236,13 +245,13 @@ class Tunnel:
             self._tell_problems()
 
     def _tell_problems(self) -> None:
-        """Say why a lost way is not replaced, since the user can often help."""
+        """Warn the user why no new path to the nodes was found, since they can often fix it."""
         if (problems := self._describe_problems()) and problems not in self._told:
             self._told.add(problems)
             log.warning("the cluster cannot be reached through ssh: %s", problems)
 
     def _race(self) -> Way | None:
-        """Return the way of the first attempt that succeeds."""
+        """Try direct connections and ssh hosts concurrently, and return the first working path."""
         outcomes: queue.SimpleQueue[Way | None] = queue.SimpleQueue()
 
         def attempt(find: Callable[[], Way]) -> None:
@@ -303,15 +312,17 @@ class Tunnel:
                 return master
             except OSError as error:
                 self._pause_if_denied(name, error)
-                # A host with a second factor denies every new login, so that is not the cause.
+                # A host with two-factor authentication denies every new login, so the error from
+                # the user's own master is more informative.
                 problem = problem if problem and isinstance(error, LoginDeniedError) else error
         problem = problem or self._problems.get(name) or TunnelError("it denied a login")
-        if search == self._searches:  # else it was only slower than another
+        # If the search is already over, this host was merely slower than another one.
+        if search == self._searches:
             self._note_problem(name, problem)
         raise problem.with_traceback(None)
 
     def _add(self, make: Callable[[], L], search: int) -> L:
-        """Make a login that will be closed if it is needless. Raises OSError."""
+        """Create a login, and register it to be closed unless it is chosen. Raises OSError."""
         with self._changed:
             if search != self._searches or self._is_closed:
                 raise TunnelError("the search has ended")
@@ -326,7 +337,7 @@ class Tunnel:
             master.close()
 
     def close(self) -> None:
-        """End ssh. In a fork of the process that made the tunnel, do nothing."""
+        """Close the tunnel and its ssh processes. Does nothing in a forked process."""
         if os.getpid() == self._owner_pid:
             with self._changed:
                 self._is_closed = True
@@ -336,6 +347,7 @@ class Tunnel:
 
 
 def _is_an_end(error: BaseException) -> bool:
-    """Whether a greeting has failed because the connection ended, and not for a certificate."""
+    """Return whether a handshake failed from a closed connection, and not from a bad
+    certificate."""
     ends = ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
     return isinstance(error, ConnectionLost) or isinstance(error.__cause__, ends)

@@ -1,4 +1,4 @@
-"""Sends a script's large data to a cluster once. ``dht/blocks/upload_plan.py`` decides how."""
+"""Uploads a script's large data to a cluster only once, as ``dht/blocks/upload_plan.py`` plans."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _Parts = list[tuple[BlockRef, memoryview]]
 
 
 class Uploads:
-    """The large uploads of one session. Safe to use from many threads."""
+    """Manages the large uploads of one session. Thread-safe."""
 
     def __init__(self, peers: Peers, blocks: RingBlocks) -> None:
         self._peers = peers
@@ -41,10 +41,13 @@ class Uploads:
         self._closed = threading.Event()
 
     def store(self, blocks: Mapping[BlockRef, bytes], *, are_functions: bool) -> int:
-        """Store blocks on the ring, and return how many of their bytes had to be sent. Raises as
-        ``RingBlocks.put``."""
+        """Store blocks on the ring, and return the number of bytes that had to be sent.
+
+        Raises the same errors as ``RingBlocks.put``.
+        """
         spread = SpreadResult({}, sum(ref.size_bytes for ref in blocks))
-        with suppress(Unreachable):  # the lookups are repeated below
+        # Lookup errors can be ignored here, because put_all() repeats the lookups.
+        with suppress(Unreachable):
             groups = {ref: self._blocks.group(ref) for ref in blocks}
             parts = {ref: self._cut(blocks[ref], ref.digest, are_functions) for ref in blocks}
             spread = self._spread(parts, groups)
@@ -52,8 +55,11 @@ class Uploads:
         return spread.sent_bytes
 
     def offer(self, data: bytes, *, are_functions: bool) -> Callable[[Member], str | None]:
-        """Return a function that gets a loop's data to a node. It returns a name for
-        ``KeptParts.take``, or None if the node has not got the data. Many threads can call it."""
+        """Return a thread-safe function that delivers a loop's data to a given node.
+
+        The function returns a name for ``KeptParts.take``, or None if the node did not receive the
+        data.
+        """
         turn = threading.Lock()
         has_keeper = threading.Event()
 
@@ -79,7 +85,7 @@ class Uploads:
         return give
 
     def close(self) -> None:
-        """Let the nodes free all parts."""
+        """Close the liveness requests, so that the nodes can free all uploaded parts."""
         with self._lock:
             self._closed.set()
             for attendance in self._attendances.values():
@@ -129,11 +135,11 @@ class Uploads:
             return None
 
     def _attend(self, member: Member) -> bool:
-        """Show a node that this script exists. Returns whether the node seems to answer."""
+        """Signal to a node that this script is alive. Return whether the node seems responsive."""
         is_silent = self._peers.is_silent(member.address)
         if not is_silent and self._renew(member):
             return True
-        # This request leaves a connection to attend with.
+        # The ping opens an idle connection, which the liveness request needs.
         answers = self._ask(member, Ping(), None if is_silent else BULK_TIMEOUT_S) is not None
         self._renew(member)
         return answers
@@ -154,7 +160,7 @@ class Uploads:
 
 
 def _cut_at_arrays(functions: bytes) -> list[int]:
-    """Return the borders that make large arrays the same parts, whichever functions use them."""
+    """Return offsets that put each large array in its own part, so other bundles can reuse it."""
     spans = locate_buffers(functions)
     large = [span for span in spans if span[1] - span[0] >= LARGE_BYTES_MIN]
     return sorted({*itertools.chain(*spans[:1], *large)})

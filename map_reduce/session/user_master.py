@@ -1,11 +1,11 @@
-"""Forwards connections through a login that the user has open: a ``ControlMaster`` of ssh.
+"""Forwards connections through an ssh ``ControlMaster`` that the user already has open.
 
     client ── socket pair ──▶ the user's master ══▶ sshd of a host ── TCP ──▶ any node
 
-Each connection has a process ``ssh -W``, which hands its end of the pair to the master and waits.
-The master keeps nothing when the connection has ended. It does not tell why a connection has
-failed, and it can stay for minutes after its host has become silent. So the nodes are *probed*
-through it: at first, and from time to time while new connections are needed.
+Each connection has an ``ssh -W`` process, which passes its end of the socket pair to the master and
+waits. The master keeps no state once the connection is closed. It does not report why a connection
+has failed, and it can keep running for minutes after its host has stopped responding. So the nodes
+are *probed* through the master: initially, and then periodically while new connections are needed.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from map_reduce.util.ssh import NOT_OPENED
 from map_reduce.util.ssh_config import HostConfig
 
 ANSWER_S_MAX = 8.0
-"""How long the host can take to answer a probe. Probes are also at least this far apart."""
+"""Timeout for a probe through the user's ssh master, and the minimum interval between probes."""
 
 NEXT_NODE_S = 0.5
-"""How long a probe waits for one node before it also tries the next."""
+"""How long a probe waits for one node before it tries the next node in parallel."""
 
 _OPENED = "master session id"
-"""What ``ssh -v`` says when the server has made the connection."""
+"""The message that ``ssh -v`` prints once the server has opened the connection."""
 
 
 class UserMaster:
-    """The master with the socket ``path``, to reach these nodes. Safe to use from many threads."""
+    """The user's own ssh master, with its control socket at ``path``. Thread-safe."""
 
     def __init__(
         self, program: Sequence[str], host: HostConfig, path: str, nodes: Sequence[Address]
@@ -45,7 +45,8 @@ class UserMaster:
         self._host = host
         self._path = path
         self._nodes = nodes
-        # If the master has gone, ssh would log in by itself, without the user's settings.
+        # ProxyCommand=false stops ssh from logging in by itself, without the user's settings, if
+        # the master is gone.
         self._ssh = [*program, "-F", os.devnull, "-o", "ProxyCommand=false", "-o", "BatchMode=yes"]
         self._ssh += ["-S", path.replace("%", "%%")]
         self._lock = threading.Lock()
@@ -58,7 +59,7 @@ class UserMaster:
         return not self._is_closed and os.path.exists(self._path)
 
     def await_node(self) -> None:
-        """Return when the master has reached a node. Raises OSError."""
+        """Wait until the master has connected to one of the nodes. Raises OSError."""
         said = self._probe(self._nodes, ANSWER_S_MAX)
         if _OPENED in said:
             return
@@ -70,14 +71,14 @@ class UserMaster:
         raise TunnelError(f"no answer within {ANSWER_S_MAX:g} s{self._host.advise_on_masters()}")
 
     def accepts(self, address: Address, timeout_s: float) -> bool:
-        """Whether a node listens there."""
+        """Return whether a node accepts connections at ``address``."""
         try:
             return _OPENED in self._probe([address], timeout_s)
         except OSError:
             return False
 
     def connect(self, address: Address) -> socket.socket:
-        """Return a socket whose bytes go to the address, if it accepts them. Raises OSError."""
+        """Return a socket forwarded to ``address``, which can still refuse it. Raises OSError."""
         near, far = socket.socketpair()
         with far, contextlib.ExitStack() as undo:
             undo.enter_context(near)
@@ -97,7 +98,7 @@ class UserMaster:
         self.close()
 
     def _probe(self, nodes: Sequence[Address], timeout_s: float) -> str:
-        """Try the nodes until one accepts; return the messages of ssh."""
+        """Try the nodes until one accepts a connection, and return ssh's diagnostic output."""
         until_s = time.monotonic() + timeout_s
         said = ""
         left = deque(nodes)
@@ -131,7 +132,7 @@ class UserMaster:
         return process
 
     def close(self) -> None:
-        """End the connections. The master goes on."""
+        """Close the forwarded connections, but leave the user's master running."""
         with self._lock:
             self._is_closed = True
         for process in self._processes:

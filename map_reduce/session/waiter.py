@@ -1,4 +1,4 @@
-"""Decides when a client that waits for a job asks for its state again."""
+"""Decides when a client that is waiting for a job polls the job's status again."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ from collections.abc import Callable
 
 
 class ChangeWaiter:
-    """Lets a thread wait for a change: it calls :meth:`listen`, asks the node, and calls
+    """Lets a thread wait for a job to change: call :meth:`listen`, query the node, then
     :meth:`pause`.
 
-    If nothing in this process reports changes, the node that is asked holds its answer until there
-    is news, as long as allowed and if it has room for that.
+    If nothing in this process signals changes, the query is a long poll. The node then delays its
+    response until something changes or the poll times out, provided that it has the capacity to do
+    so.
 
     Args:
-        event: set at each change.
+        event: set on every change.
         is_notified: whether anything in this process sets the event.
-        work: is done instead of a pause. It returns False if there was nothing to do.
+        work: called instead of pausing. It returns False if there was nothing to do.
     """
 
     def __init__(
@@ -27,11 +28,14 @@ class ChangeWaiter:
         self._work = work
         self._event = event
         self._is_notified = is_notified
-        self._held_by_s = math.inf  # a later answer was held for the whole time
+        # A response that is received after this time was delayed for the full long-poll timeout.
+        self._held_by_s = math.inf
 
     def listen(self, hold_s_max: float) -> float:
-        """Let any change from now on end the next pause. Call this before asking. Returns how long
-        the node can hold its answer."""
+        """Start listening for changes, and return the long-poll timeout for the next query.
+
+        Call this before each query, so that any later change interrupts the next pause.
+        """
         self._event.clear()
         hold_s = 0.0 if self._is_notified else max(0.0, hold_s_max)
         self._held_by_s = time.monotonic() + hold_s if hold_s else math.inf
@@ -39,12 +43,14 @@ class ChangeWaiter:
 
     @property
     def was_held(self) -> bool:
-        """Whether the node held its answer for the whole time, so that it makes sense to ask again
-        at once."""
+        """Whether the long poll ran for its full timeout, so the next one can start immediately."""
         return time.monotonic() >= self._held_by_s
 
     def pause(self, pause_s: float, pause_s_max: float, *, works: bool = True) -> None:
-        """Wait until it makes sense to ask again: ``pause_s`` if nothing reports changes, otherwise
-        until the next change or for ``pause_s_max``."""
+        """Wait until the next query is due.
+
+        Without notifications, wait for ``pause_s``. With them, wait for the next change, but at
+        most for ``pause_s_max``.
+        """
         if not (self.was_held or (works and self._work())):
             self._event.wait(pause_s_max if self._is_notified else pause_s)
