@@ -62,6 +62,8 @@ class Claim:
 
     def _replace(self, posted: Posted | None) -> None:
         with self._lock:
-            previous, self._posted, self._posted_s = self._posted, posted, time.monotonic()
+            previous = self._posted
+            self._posted = posted
+            self._posted_s = time.monotonic()
         if previous is not None:
             previous.drop()

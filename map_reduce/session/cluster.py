@@ -337,8 +337,8 @@ class Session:
                 waited_s = time.monotonic() - start_s
                 if silences == self.peers.silences or not self.is_open:
                     raise
-                goes_on = outlasts_overload and self.waits_for_slow_nodes(start_s)
-                if not goes_on and waited_s >= CLUSTER_SILENT_S:
+                keep_waiting = outlasts_overload and self.waits_for_slow_nodes(start_s)
+                if not keep_waiting and waited_s >= CLUSTER_SILENT_S:
                     raise Unreachable(
                         f"the cluster has not answered for {waited_s:.0f} s: {error}. Its nodes "
                         "are frozen, cut off or overloaded; `map-reduce ring` shows which of them "
@@ -363,9 +363,9 @@ class Session:
     def tell_of_slow_nodes(self, warn: Callable[[str], None] = log.warning) -> None:
         """Warn the user, once per session, that the script is waiting for slow nodes."""
         with self._lock:
-            was_told = self._has_told_of_slow_nodes
+            already_warned = self._has_told_of_slow_nodes
             self._has_told_of_slow_nodes = True
-        if not was_told:
+        if not already_warned:
             # The local end of an ssh tunnel accepts connections even if the remote host is down.
             off = " Through ssh, a machine that is off looks the same." if self.is_tunnelled else ""
             warn(
@@ -411,13 +411,13 @@ class Session:
         """
         from map_reduce.dht.ring.survey import successors_request, survey
 
-        def try_asking(peer: Address) -> Message | ClusterError:
+        def try_request(peer: Address) -> Message | ClusterError:
             try:
                 return self.peers.ask(successors_request(peer))
             except ClusterError as error:
                 return error
 
-        def answer(ask: Ask) -> Message:
+        def execute(ask: Ask) -> Message:
             reply = replies.pop(ask.address, None)
             if isinstance(reply, ClusterError):
                 raise reply
@@ -426,8 +426,8 @@ class Session:
         # Surveying a small ring queries its first and last members, so query both concurrently.
         entries = self._entries
         ends = (entries[0], entries[-1]) if 1 < len(entries) <= self.cluster.successors else ()
-        replies = dict(zip(ends, map_at_once(try_asking, ends), strict=True))
-        members = perform(survey(entries), answer)
+        replies = dict(zip(ends, map_at_once(try_request, ends), strict=True))
+        members = perform(survey(entries), execute)
         self._entries = tuple(member.address for member in members)
         self.last_members = members
         self._walked_s = time.monotonic()
@@ -449,7 +449,8 @@ class Session:
             try:
                 return self.members()
             except Unreachable as error:
-                self._walk_failed_s, self._walk_problem = time.monotonic(), str(error)
+                self._walk_failed_s = time.monotonic()
+                self._walk_problem = str(error)
                 raise
 
     def hold_s_max(self, waited_s: float) -> float:
@@ -518,7 +519,7 @@ class Session:
         """Query the members for their capacity and problems, and cache the results."""
         slots = 0
         stored_bytes: dict[Member, float] = {}
-        ill: dict[Member, NodeStatus] = {}
+        unhealthy: dict[Member, NodeStatus] = {}
         dead: dict[Member, ClusterError] = {}
         for member, node in zip(members, map_at_once(self.ask_status, members), strict=True):
             if isinstance(node, ClusterError):
@@ -528,7 +529,7 @@ class Session:
                 continue
             self.loop_capacities[member] = LoopCapacity(node.slots, node.gpus)
             if node.problems:
-                ill[member] = node
+                unhealthy[member] = node
             slots += node.slots
             stored_bytes[member] = node.block_bytes
         copies = max(1, min(self.cluster.replicas, len(stored_bytes)))
@@ -537,7 +538,7 @@ class Session:
             {member: size / copies for member, size in stored_bytes.items()},
         )
         self._capacity_holds_until_s = time.monotonic() + CAPACITY_VALID_S
-        self.ill_nodes = ill
+        self.ill_nodes = unhealthy
         self.dead_nodes = dead
 
     def ask_status(self, member: Member) -> NodeStatus | ClusterError:

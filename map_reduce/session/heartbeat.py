@@ -47,7 +47,8 @@ class Attendance:
         """Read the response after a loop finishes, so that the next loop can reuse the
         connection."""
         if (posted := self._posted) is not None:
-            self._posted, posted.deadline = None, time.monotonic() + ATTEND_END_S_MAX
+            self._posted = None
+            posted.deadline = time.monotonic() + ATTEND_END_S_MAX
             # If the read fails, the connection is closed instead of being reused.
             with suppress(ClusterError):
                 posted.read()

@@ -119,7 +119,8 @@ class SshMaster:
                 prefix="map-reduce-", dir=parent if _PLAIN_FOLDER.fullmatch(parent) else "/tmp"
             )
             undo.callback(shutil.rmtree, self._folder)
-            self._control, self._log = f"{self._folder}/ssh", f"{self._folder}/log"
+            self._control = f"{self._folder}/ssh"
+            self._log = f"{self._folder}/log"
             options = (*OPTIONS, f"ConnectTimeout={self._timeout_s}")
             command = begin_ssh_command(route.ssh, route.ssh_config, options)
             command += ["-S", self._control, "-N", "--", self.name]
@@ -252,8 +253,8 @@ class SshMaster:
         return TunnelError(f"ssh failed ({cause}); check that ssh {self.name} works")
 
     def _explain_delay(self, cause: str) -> TunnelError:
-        advice = self._host.advise_on_masters()
-        return TunnelError(f"ssh failed ({cause}); {RAISE_TIMEOUT}{advice}")
+        hint = self._host.advise_on_masters()
+        return TunnelError(f"ssh failed ({cause}); {RAISE_TIMEOUT}{hint}")
 
     def release(self) -> None:
         """Close this process's end of the watchdog shell's pipe."""

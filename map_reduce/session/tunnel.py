@@ -263,7 +263,7 @@ class Tunnel:
             finally:
                 outcomes.put(way)
 
-        def begin(find: Callable[[], Way]) -> None:
+        def start_attempt(find: Callable[[], Way]) -> None:
             threading.Thread(
                 target=attempt, args=[find], name="map_reduce way", daemon=True
             ).start()
@@ -276,12 +276,12 @@ class Tunnel:
         running = 0
         next_s = now_s + HEAD_START_S
         for address in () if self._route.is_required else nodes:
-            begin(partial(self._try_directly, address))
+            start_attempt(partial(self._try_directly, address))
             running += 1
         while (running or hosts) and not self._is_closed:
             if hosts and (not running or time.monotonic() >= next_s):
-                begin(partial(self._try_host, hosts.pop(0), nodes, search))
-                running = running + 1
+                start_attempt(partial(self._try_host, hosts.pop(0), nodes, search))
+                running += 1
                 next_s = time.monotonic() + NEXT_HOST_S
             with contextlib.suppress(queue.Empty):
                 if way := outcomes.get(

@@ -60,29 +60,30 @@ class Uploads:
         The function returns a name for ``KeptParts.take``, or None if the node did not receive the
         data.
         """
-        turn = threading.Lock()
-        has_keeper = threading.Event()
+        first_upload_lock = threading.Lock()
+        has_holder = threading.Event()
 
         @cache
-        def cut() -> tuple[bytes, _Parts]:
+        def split() -> tuple[bytes, _Parts]:
             digest = digest_of(data)
             return digest, self._cut(data, digest, are_functions)
 
         def spread(member: Member) -> str | None:
-            digest, parts = cut()
+            digest, parts = split()
             ref = BlockRef(names.kept(self._script_id, os.urandom(DIGEST_BYTES)), len(data), digest)
             if not self._spread({ref: parts}, {ref: [member]}).holders[ref]:
                 return None
-            has_keeper.set()
+            has_holder.set()
             return ref.name
 
-        def give(member: Member) -> str | None:
-            with turn:  # the other nodes wait until they can fetch from the first
-                if not has_keeper.is_set():
+        def deliver(member: Member) -> str | None:
+            # Upload to one node at a time until one has the data, so the others can fetch from it.
+            with first_upload_lock:
+                if not has_holder.is_set():
                     return spread(member)
             return spread(member)
 
-        return give
+        return deliver
 
     def close(self) -> None:
         """Close the liveness requests, so that the nodes can free all uploaded parts."""
@@ -92,11 +93,11 @@ class Uploads:
                 attendance.drop()
 
     def _cut(self, data: bytes, digest: bytes, are_functions: bool) -> _Parts:
-        cuts = _cut_at_arrays(data) if are_functions else []
+        boundaries = _cut_at_arrays(data) if are_functions else []
         parts = []
-        for start, end in itertools.pairwise([0, *cuts, len(data)]):
+        for start, end in itertools.pairwise([0, *boundaries, len(data)]):
             content = memoryview(data)[start:end]
-            own = digest_of(content) if cuts else digest
+            own = digest_of(content) if boundaries else digest
             parts.append((BlockRef(names.kept(self._script_id, own), len(content), own), content))
         return parts
 
@@ -140,9 +141,9 @@ class Uploads:
         if not is_silent and self._renew(member):
             return True
         # The ping opens an idle connection, which the liveness request needs.
-        answers = self._ask(member, Ping(), None if is_silent else BULK_TIMEOUT_S) is not None
+        responded = self._ask(member, Ping(), None if is_silent else BULK_TIMEOUT_S) is not None
         self._renew(member)
-        return answers
+        return responded
 
     def _renew(self, member: Member) -> bool:
         with self._lock:

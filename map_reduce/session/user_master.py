@@ -60,10 +60,10 @@ class UserMaster:
 
     def await_node(self) -> None:
         """Wait until the master has connected to one of the nodes. Raises OSError."""
-        said = self._probe(self._nodes, ANSWER_S_MAX)
-        if _OPENED in said:
+        output = self._probe(self._nodes, ANSWER_S_MAX)
+        if _OPENED in output:
             return
-        if NOT_OPENED in said:
+        if NOT_OPENED in output:
             raise TunnelError(
                 "your ControlMaster reaches no node; start the nodes, or check that the ssh server "
                 "allows forwarding"
@@ -92,22 +92,22 @@ class UserMaster:
 
     def _check(self) -> None:
         with contextlib.suppress(OSError):
-            said = self._probe(self._nodes, ANSWER_S_MAX)
-            if _OPENED in said or NOT_OPENED in said:
+            output = self._probe(self._nodes, ANSWER_S_MAX)
+            if _OPENED in output or NOT_OPENED in output:
                 return
         self.close()
 
     def _probe(self, nodes: Sequence[Address], timeout_s: float) -> str:
         """Try the nodes until one accepts a connection, and return ssh's diagnostic output."""
         until_s = time.monotonic() + timeout_s
-        said = ""
-        left = deque(nodes)
+        output = ""
+        untried = deque(nodes)
         with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
             pipes = selector.get_map()
             next_s = 0.0
-            while (left or pipes) and _OPENED not in said and time.monotonic() < until_s:
-                if left and (not pipes or time.monotonic() >= next_s):
-                    process = self._start(left.popleft(), subprocess.DEVNULL, subprocess.PIPE)
+            while (untried or pipes) and _OPENED not in output and time.monotonic() < until_s:
+                if untried and (not pipes or time.monotonic() >= next_s):
+                    process = self._start(untried.popleft(), subprocess.DEVNULL, subprocess.PIPE)
                     stack.enter_context(process)
                     stack.callback(process.kill)
                     assert process.stderr is not None
@@ -115,10 +115,10 @@ class UserMaster:
                     next_s = time.monotonic() + NEXT_NODE_S
                 for pipe, _ in selector.select(NEXT_NODE_S):
                     if data := os.read(pipe.fd, 1 << 16):
-                        said += data.decode(errors="replace")
+                        output += data.decode(errors="replace")
                     else:
                         selector.unregister(pipe.fileobj)
-        return said
+        return output
 
     def _start(self, address: Address, data: int, messages: int) -> subprocess.Popen[bytes]:
         command = [*self._ssh, "-v", "-W", describe_target(address), "--", self.name]
