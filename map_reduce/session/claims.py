@@ -1,5 +1,7 @@
-"""Signals to the cluster that a cached job's script is alive
-(``client/jobs/duplicate_jobs.py``)."""
+"""Signals to the cluster that a cached job's script is still alive.
+
+See ``client/jobs/duplicate_jobs.py`` for how claims are used.
+"""
 
 from __future__ import annotations
 

@@ -118,8 +118,7 @@ class OpenLoop(Protocol):
 
 
 class Session:
-    """A client's connection to a cluster, with access to its nodes, blocks and records.
-    Thread-safe.
+    """A client's thread-safe connection to a cluster's nodes, blocks and records.
 
     Args:
         entries: the addresses at which lookups start.
@@ -177,8 +176,7 @@ class Session:
         self.ill_nodes: dict[Member, NodeStatus] = {}
         """The nodes that reported problems in the most recent capacity query."""
         self.dead_nodes: dict[Member, ClusterError] = {}
-        """The members that refused the connection in the most recent capacity query, with the
-        error.
+        """The members that refused the connection in the latest capacity query, with the error.
 
         Slow members are not included, because they might just be busy.
         """
@@ -485,8 +483,7 @@ class Session:
         return self.capacity()[0] if self._node is None else self._node.workers.pool.slots
 
     def capacity(self) -> tuple[int, dict[Member, float]]:
-        """Return the total number of slots, and the approximate number of bytes that each node
-        owns.
+        """Return the total number of slots, and roughly how many bytes each node owns.
 
         Both values can be a second old.
         """
@@ -495,8 +492,7 @@ class Session:
         return self._capacity
 
     def _renew_capacity(self) -> None:
-        """Refresh the member list, and concurrently query the known members, which rarely
-        change."""
+        """Refresh the member list while querying the known members, since these rarely change."""
         known = self.last_members
         renew = partial(self.with_retries, self.members)
         if self.is_embedded or not known:

@@ -44,8 +44,7 @@ class Attendance:
         return self._posted is not None
 
     def await_answer(self) -> None:
-        """Read the response after a loop finishes, so that the next loop can reuse the
-        connection."""
+        """Read the response after a loop, so that the next loop can reuse the connection."""
         if (posted := self._posted) is not None:
             self._posted = None
             posted.deadline = time.monotonic() + ATTEND_END_S_MAX

@@ -133,8 +133,7 @@ class LocalCluster:
         return [node for node in self.nodes if node.process.poll() is None]
 
     def close(self) -> None:
-        """Terminate all nodes, kill any that remain after 1.5 seconds, and wait for them to
-        exit."""
+        """Terminate all nodes, kill any that remain after 1.5 seconds, and wait for them."""
         terminate_all(self._processes)
         # Remove the temporary folders that killed nodes have left behind.
         remove_abandoned()

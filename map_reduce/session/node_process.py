@@ -116,8 +116,7 @@ class NodeLaunch:
 
 
 def terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Send SIGTERM to the processes, kill any that do not exit in time, and wait for all of
-    them."""
+    """Terminate the processes, kill any that do not exit in time, and wait for all of them."""
     for process in processes:
         if process.poll() is None:
             process.send_signal(signal.SIGTERM)

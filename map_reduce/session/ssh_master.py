@@ -75,8 +75,9 @@ _GUARD = (
 _FAILURE = re.compile(r"open failed: (.*)")
 _PLAIN_HOST = re.compile(r"[\w.:-]+", re.ASCII)
 _PLAIN_FOLDER = re.compile(r"[\w/.-]{1,55}", re.ASCII)
-"""Matches folders that are safe for sockets: paths have 104 bytes at most, and ssh treats ":", "%"
-and "$" specially.
+"""Matches folder paths that are safe for ssh's sockets.
+
+A socket's path is limited to 104 bytes, and ssh treats ":", "%" and "$" specially.
 """
 
 
@@ -177,8 +178,10 @@ class SshMaster:
             return bool(selector.select(timeout_s))
 
     def connect(self, address: Address) -> socket.socket:
-        """Return a socket forwarded to ``address``, which can still refuse it. Raises
-        TunnelError."""
+        """Return a socket that is forwarded to ``address``. Raises TunnelError.
+
+        The node might still refuse the connection, in which case ssh closes the socket.
+        """
         path = self._sockets.get(address) or self._forward(address)
         sock = socket.socket(socket.AF_UNIX)
         try:

@@ -347,7 +347,6 @@ class Tunnel:
 
 
 def _is_an_end(error: BaseException) -> bool:
-    """Return whether a handshake failed from a closed connection, and not from a bad
-    certificate."""
+    """Return whether a handshake failed due to a closed connection, not a bad certificate."""
     ends = ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
     return isinstance(error, ConnectionLost) or isinstance(error.__cause__, ends)

@@ -9,12 +9,11 @@ from collections.abc import Callable
 
 
 class ChangeWaiter:
-    """Lets a thread wait for a job to change: call :meth:`listen`, query the node, then
-    :meth:`pause`.
+    """Lets a thread wait for a job's state to change.
 
-    If nothing in this process signals changes, the query is a long poll. The node then delays its
-    response until something changes or the poll times out, provided that it has the capacity to do
-    so.
+    The thread calls :meth:`listen`, queries the node, and then calls :meth:`pause`. If nothing in
+    this process signals changes, the query is a long poll. The node then delays its response until
+    something changes or the poll times out, provided that it has the capacity to do so.
 
     Args:
         event: set on every change.

@@ -108,8 +108,7 @@ def exit_status(findings: Iterable[Finding]) -> int:
 
 
 def worst_first(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort findings by severity, dropping duplicates and categories that only newer versions
-    know."""
+    """Sort findings by severity, dropping duplicates and categories from newer versions."""
     known = [finding for finding in dict.fromkeys(findings) if finding.word in EXIT_STATUSES]
     return sorted(known, key=lambda finding: WORST_FIRST.index(finding.word))
 

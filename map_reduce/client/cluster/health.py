@@ -61,8 +61,7 @@ class ClusterHealth:
 
     @property
     def status(self) -> int:
-        """The exit status of ``map-reduce ring``: the lowest status of any problem, or 0 if
-        healthy."""
+        """The exit status of ``map-reduce ring``: the problems' lowest status, or 0 if healthy."""
         return exit_status(self.problems)
 
     def as_dict(self) -> dict[str, Any]:
@@ -92,8 +91,7 @@ def check_health(session: Session) -> ClusterHealth:
 
 @contextmanager
 def explaining_outage(session: Session) -> Iterator[None]:
-    """Replace an Unreachable error's message with the ring's problems, if any nodes still
-    respond."""
+    """Re-raise Unreachable with the ring's problems as its message, if any nodes respond."""
     try:
         yield
     except Unreachable as error:

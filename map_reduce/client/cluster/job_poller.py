@@ -98,8 +98,7 @@ class JobPoller:
         )
 
     def _ask_round(self, message: GetJob) -> JobStatus | None:
-        """Query each candidate node once. Return None if nodes are still reading the job's
-        record."""
+        """Query each candidate node once. Return None if they are still loading the job."""
         newest: JobStatus | None = None
         problems: list[str] = []
         answered = busy = silent = False

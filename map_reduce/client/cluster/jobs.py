@@ -142,8 +142,7 @@ def _report(line: JobLine, replicas: int) -> JobReport | None:
 
 
 def find_job(session: Session, prefix: str) -> str:
-    """Return the id of the only job that matches ``prefix``. A full id is returned without a
-    lookup.
+    """Return the id of the only job that matches ``prefix``. A full id is returned as is.
 
     Raises:
         JobLostError: no job id starts with ``prefix``.

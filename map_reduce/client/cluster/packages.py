@@ -91,8 +91,7 @@ def compare_environments(session: Session, members: Sequence[Member]) -> Environ
 
 
 def read_origin(answers: Mapping[Member, NodePackages]) -> hints.ClusterOrigin:
-    """Return how the nodes' cluster was set up. This is inferred if the nodes are too old to
-    say."""
+    """Return how the cluster was set up, inferring it for old nodes that do not report it."""
     named = next((answer.origin for answer in answers.values() if answer.origin), "")
     return hints.parse_origin(named, find_origin(member.address for member in answers))
 

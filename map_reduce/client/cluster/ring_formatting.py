@@ -112,8 +112,7 @@ def _label(member: Member, numbers: dict[Member, str]) -> str:
 
 
 def _format_successors(place: Place, numbers: dict[Member, str]) -> str:
-    """Format a node's successors by number, collapsing three or more consecutive ones to a
-    range."""
+    """Format a node's successors by number, collapsing runs of three or more into ranges."""
     if place.successors == (place.member,):
         return "alone"
     runs: list[list[str]] = []

@@ -51,8 +51,7 @@ class RingReport:
 
     @property
     def whole(self) -> bool:
-        """Whether all successor lists and predecessors are correct, and all listed nodes
-        respond."""
+        """Whether all successors and predecessors are correct, and all of them respond."""
         return not (self.wrong or self.flaws)
 
     def arc_share(self, member: Member) -> float:
@@ -64,8 +63,7 @@ class RingReport:
         return (distance(before.identifier, member.identifier) or RING_SIZE) / RING_SIZE
 
     def arc(self, member: Member) -> ArcHealth | None:
-        """Return statistics on the blocks that the member owns, or None if it is not in the
-        ring."""
+        """Return statistics on the member's own blocks, or None if it is not in the ring."""
         return next((arc for arc in self.health.arcs if arc.owner == member), None)
 
 

@@ -22,8 +22,7 @@ class ClusterStatus(NamedTuple):
 
 
 def cluster_status(address: str | None, certs: str | Path | None = None) -> ClusterStatus:
-    """Connect to a cluster, and return the status of each node. Raises NoNodeError,
-    ClusterError."""
+    """Connect to a cluster, and return each node's status. Raises NoNodeError, ClusterError."""
     with open_cluster(address, certs) as session:
         return collect_status(session)
 

@@ -78,8 +78,7 @@ class SessionStore:
         return key
 
     def refusal(self, headers: Headers, *, opens_page: bool) -> str | None:
-        """Return why a request must be rejected regardless of its session, or None if it is
-        allowed.
+        """Return why a request must be rejected regardless of its session, or else None.
 
         Args:
             opens_page: whether the request only loads the static page. That contains no data, so

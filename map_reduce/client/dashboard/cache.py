@@ -150,8 +150,7 @@ class ResponseCache:
             entry.final_sent.set()
 
     def drain(self, timeout_s: float) -> None:
-        """Wait until the open pages have received a fresh response, so they show the final
-        state."""
+        """Wait until each open page has received a fresh response with the final state."""
         deadline_s = self._now_s() + timeout_s
         with self._lock:
             self._is_closing = True

@@ -28,8 +28,7 @@ SEEN_MAX = 200
 
 
 class ScriptSource:
-    """A ``DataSource`` for jobs in local scripts. It forwards other queries to the cluster, if
-    any."""
+    """A ``DataSource`` for jobs in local scripts. Other queries go to the cluster, if any."""
 
     def __init__(self, cluster: DataSource | None) -> None:
         self._cluster = cluster
@@ -118,8 +117,7 @@ class ScriptSource:
         }
 
     def _scan(self) -> list[ScriptJobs]:
-        """Read the status files, and return the running scripts. Exited scripts' jobs are
-        retained."""
+        """Rescan the status files, and return the running scripts. Older jobs stay cached."""
         try:
             scripts = list(read_status_files(scripts_folder()))
         except OSError as error:

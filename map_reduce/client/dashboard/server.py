@@ -129,8 +129,7 @@ class DashboardServer:
         return f"{self._outside or self.address}#{self._sessions.new_key()}"
 
     def close(self, timeout_s: float = 0.0) -> None:
-        """Close the server, giving open pages ``timeout_s`` to fetch the final state.
-        Idempotent."""
+        """Close the server, giving pages ``timeout_s`` to fetch the final state. Idempotent."""
         self._cache.drain(timeout_s)
         self._server.close()
 
@@ -233,8 +232,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send_json(job_id)
 
     def _check_session(self) -> bool:
-        """Return whether the request has a valid session, and send a 401 response if it does
-        not."""
+        """Return whether the request has a valid session, and respond with 401 if not."""
         is_known = self._sessions.is_valid(self.headers.get(SESSION_HEADER, ""))
         if not is_known:
             self._send_text(HTTPStatus.UNAUTHORIZED, "open the page with its link")

@@ -169,8 +169,7 @@ class NodeStatusCache:
             return self.members, dict(self.nodes), dict(self.silent)
 
     def _priority(self, member: Member) -> tuple[float, Address]:
-        """Return a sort key: last query time, then address, to spread early rounds over the
-        ring."""
+        """Sort by last query time, then by address, to spread early rounds over the ring."""
         return self._asked_s.get(member, 0.0), member.address
 
 

@@ -69,8 +69,7 @@ def format_phase(phase: str) -> str:
 
 
 def format_size(size_bytes: float) -> str:
-    """Format a size in bytes with three significant digits and a decimal unit, such as "1.23
-    MB"."""
+    """Format a size with three significant digits and a decimal unit, such as "1.23 MB"."""
     for unit in ("B", "kB", "MB", "GB"):
         if size_bytes < 999.5:
             return f"{size_bytes:.3g} {unit}"

@@ -21,8 +21,7 @@ T = TypeVar("T")
 
 
 def while_open(session: Session, results: Iterator[T]) -> Generator[T, None, None]:
-    """Yield the results, and raise a helpful error if the run fails because its server is
-    closed."""
+    """Yield the results, and raise a helpful error if closing the server aborts the run."""
     try:
         with ShortTraceback():
             yield from results

@@ -56,8 +56,7 @@ class RecordEmitter:
                     logging.Handler.handleError(handler, record)
 
     def _is_new(self, identity: int, run: int) -> bool:
-        """Count the record, and return whether ``run`` has logged it more often than any other
-        run."""
+        """Count a record, and return whether ``run`` has logged it more often than other runs."""
         with self._lock:
             counts = self._counts.setdefault(identity, {})
             emitted = max(counts.values(), default=0)

@@ -37,8 +37,7 @@ def align_parts(
     outlines: Outlines | None = None,
     known: Mapping[Path, FileColumns] | None = None,
 ) -> None:
-    """Rewrite the files so that each has all columns, and add CSV headers unless ``header`` is
-    False.
+    """Rewrite the files to have all columns, and a CSV header unless ``header`` is False.
 
     Args:
         known: the columns of the CSV files that this process has written.

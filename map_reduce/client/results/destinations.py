@@ -20,7 +20,7 @@ from map_reduce.util.redaction import redact_address
 def open_destination(
     folder: str | os.PathLike[str],
     storage_options: Mapping[str, Any] | None = None,
-    options: SaveOptions = SaveOptions(),  # noqa: B008  it is immutable
+    options: SaveOptions = SaveOptions(),  # noqa: B008  SaveOptions is immutable
     format: str = "",
 ) -> Destination:
     """Return the destination for an output path or URL.

@@ -147,8 +147,7 @@ class ArrangingDestination:
         return joined
 
     def _join(self, paths: list[Path]) -> list[Path]:
-        """Merge the files and return the merged file, or the originals if it exceeds the size
-        limit."""
+        """Merge the files into one, but return the originals if that exceeds the size limit."""
         if len(paths) == 1:
             return paths
         for path in paths:

@@ -53,8 +53,7 @@ def join_files(
     packing = split_format(format)[1]
 
     def read_pieces(paths: Sequence[Path]) -> Iterator[bytes]:
-        """Yield fixed-size chunks across file boundaries, since isal's output depends on
-        chunking."""
+        """Yield fixed-size chunks across files, because isal's output depends on the chunking."""
         chunk = b""
         for path in paths:
             with open(path, "rb") as file:
@@ -223,8 +222,7 @@ def _type_error(name: str, old: object, new: object) -> OutputError:
 
 
 def fit_parquet(paths: Sequence[Path], schema: Any, fetch: Callable[[Path], None]) -> None:
-    """Cast the Parquet files to ``schema``. Raises OutputError if a value would change or be
-    lost."""
+    """Cast Parquet files to ``schema``. Raises OutputError if a value would change or be lost."""
     from pyarrow import parquet
 
     for path in paths:

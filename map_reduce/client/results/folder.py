@@ -40,8 +40,7 @@ log = logging.getLogger(__name__)
 
 
 class DiskManifest:
-    """A :class:`Manifest` on disk, protected by a file lock that is released when the process
-    exits.
+    """A :class:`Manifest` on disk, whose file lock is released when the process exits.
 
     Each write appends the new list of file names as one line.
     """

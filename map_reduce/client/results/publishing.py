@@ -168,8 +168,7 @@ class SavePlace(Destination):
         return self.earlier
 
     def publish(self, replaced: Sequence[str] = ()) -> list[Any]:
-        """Publish the new files, delete the ``replaced`` files, and return the new paths or
-        URLs."""
+        """Publish the new files, delete the ``replaced`` ones, and return the paths or URLs."""
         with self._translating_errors():
             self._prepare(replaced)
             self.lock()
