@@ -26,8 +26,7 @@ if TYPE_CHECKING:
     from map_reduce.session.cluster import Session
 
 HOST, PORT = "embedded", 1
-"""Placeholder address that identifies the embedded node in error messages. Nothing listens on it.
-"""
+"""Placeholder address that identifies the embedded node in errors. Nothing listens on it."""
 
 LAUNCH_VARIABLES = ("MR_HASH_SEED", "MR_WORKER_VARIABLES", "MR_WORKER_USER")
 """Environment variables that affect how workers are started."""

@@ -30,8 +30,7 @@ PARTS_MAX = 100_000
 """Maximum number of files per folder. Readers sort by name, so six digits would break the order."""
 
 WaitingFiles = list[tuple[str, Path]]
-"""The partition folder (such as ``year=2026/`` or "") and temporary path of each unpublished file.
-"""
+"""The partition folder ("" or, say, ``year=2026/``) and temporary path of each new file."""
 
 
 class ArrangingDestination:

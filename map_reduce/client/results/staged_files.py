@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 ABANDONED_AFTER_S = 7 * 24 * 3600
-"""Age at which a staging folder is presumed to belong to a killed script, if locks cannot tell."""
+"""Age at which a staging folder counts as abandoned, if file locks are not available."""
 
 _tokens: dict[str, BinaryIO] = {}
 """The open, locked token file of each staging folder that this process owns.
