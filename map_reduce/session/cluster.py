@@ -153,12 +153,12 @@ class Session:
         self.reads_tables = False
         self.is_quiet = False
         self.can_pass_options = True
-        """Whether the session uses ssh, so loopback addresses refer to another machine."""
+        """False for the command line and mrjob, whose users cannot pass ``Options``."""
         # Findings about input files that have not been reported yet. They are added to the next
         # notice.
         self.untold_findings: dict[str, str] = {}
         self.notices: set[str] = set()
-        """False for the command line and mrjob, whose users cannot pass ``Options``."""
+        """The notices about files and problems shown so far. None are shown if ``is_quiet``."""
         self.plain_loops: set[str] = set()
         """The ids of the loops whose printed lines are treated as the script's own output."""
         self._has_told_of_slow_nodes = False
