@@ -1,4 +1,4 @@
-"""Describes ``types=``, ``missing=`` and ``columns=`` of ``Csv`` for the readers."""
+"""Converts the ``types=``, ``missing=`` and ``columns=`` arguments of ``Csv`` to ``CellRules``."""
 
 from __future__ import annotations
 
@@ -14,17 +14,21 @@ from map_reduce.messages.splits import CellRules, ColumnType
 _TYPES = (int, float, Decimal, bool, date, datetime, str)
 
 _function_numbers = itertools.count(1)
-"""No two functions of this process share a number, so a job can mix any inputs and datasets."""
+"""Source of process-wide unique converter ids, so that a job can mix any inputs and datasets."""
 
 
 def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
-    """Return the rules for the cells, and the user's functions that they refer to."""
+    """Return the rules for parsing CSV cells, and the user's converter functions that they refer
+    to."""
     types = []
     converters = {}
     for name, kind in () if isinstance(files.types, str) else files.types:
-        if isinstance(kind, str):  # it is "infer"
+        # The only string that is allowed as a type is "infer".
+        if isinstance(kind, str):
             continue
-        if any(kind is known for known in _TYPES):  # a subclass is a function like any other
+        # Compare by identity, because a subclass of a built-in type is treated as a converter
+        # function.
+        if any(kind is known for known in _TYPES):
             types.append(ColumnType(name, kind.__name__))
         else:
             converters[number := next(_function_numbers)] = kind

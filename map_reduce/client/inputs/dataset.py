@@ -1,8 +1,8 @@
-"""Inputs that are stored in the ring, and kept while jobs read them.
+"""Inputs that are stored in the DHT, and pinned while jobs read them.
 
-A dataset is an input that is stored once in the ring and read by any number of jobs: a job
-without input that owns the blocks. So its blocks are kept, copied and deleted like those of any
-job, whichever node dies. Each block is one split, in order.
+A dataset is an input that is stored once and read by any number of jobs. Its blocks are owned by a
+job that has no input, so they are retained, replicated and deleted like any other job's blocks, no
+matter which node fails. Each block is one split, in order.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 
 
 class StoredInput:
-    """Data of a client that is in the ring and can be the input of jobs.
+    """Base class for a client's data that is stored in the DHT and can be the input of jobs.
 
-    While a job reads it, it is not deleted; it is deleted as soon as the last such job has ended.
+    Released data is not deleted while a job reads it, but as soon as the last such job has
+    finished.
 
     Attributes:
-        is_dataset: if not, it is the results of a job.
-        size_bytes: only a dataset has it.
+        is_dataset: True for a dataset, False for the results of a job.
+        size_bytes: the size of the data. Only set for a dataset.
     """
 
     is_dataset = False
@@ -40,20 +41,20 @@ class StoredInput:
         self._is_released = False
 
     def as_source(self) -> AnyInput:
-        """Internal. Return the input for a job; wait until it is there."""
+        """Internal. Return the data as a job input, waiting until it is available."""
         raise NotImplementedError
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
-        """Internal. Write a block of :meth:`as_source` to ``path``, and return that."""
+        """Internal. Write a block of :meth:`as_source` to ``path``, and return the path."""
         raise NotImplementedError
 
     def hold(self) -> None:
-        """Internal. Pin the data: a job reads it from now on."""
+        """Internal. Pin the data, so that it is not deleted while a job reads it."""
         with self._pin_lock:
             self._pins += 1
 
     def let_go(self) -> None:
-        """Internal. Unpin the data: the job that read it has ended."""
+        """Internal. Unpin the data after the job that read it has finished."""
         with self._pin_lock:
             self._pins -= 1
             can_delete = self._is_released and not self._pins
@@ -110,13 +111,13 @@ class Dataset(StoredInput):
         return f"<Dataset {self.id}, {len(self._splits)} blocks, {self.size_bytes:,} bytes>"
 
     def as_source(self) -> AnyInput:
-        """Internal. Return a job's input. Raises JobError if the dataset was released."""
+        """Internal. Return the dataset as a job input. Raises JobError if it was released."""
         if self._deleted:
             raise JobError(f"dataset {self.id} was released; store it again")
         return RingInput(self._splits, self._contents, self.fetch_block, self._converters)
 
     def fetch_block(self, ref: BlockRef, path: Path) -> Path:
-        """Internal. Write a block of :meth:`as_source` to ``path``, and return that."""
+        """Internal. Write a block of :meth:`as_source` to ``path``, and return the path."""
         return self._job.fetch_block(ref, path)
 
     def _delete(self) -> None:
@@ -131,9 +132,9 @@ class Dataset(StoredInput):
 
 
 def no_map(key: Any, value: Any) -> list[Any]:
-    """The map function of a dataset's job. It is never called."""
+    """Placeholder map function for the job that owns a dataset. It is never called."""
     return []
 
 
 def no_reduce(key: Any, values: list[Any]) -> None:
-    """The reduce function of a dataset's job. It is never called."""
+    """Placeholder reduce function for the job that owns a dataset. It is never called."""

@@ -1,4 +1,4 @@
-"""Describes the data that a user passes as an input, without reading it.
+"""Classifies the data that a user passes as a job's input, without reading it.
 
 =====================================  =======================================================
 a str or a Path                        a file, or a pattern for several: ``map(line_number, line)``
@@ -14,12 +14,12 @@ a list or tuple of Paths               these files
 a data frame or an Arrow stream        ``map(row_number, row)``
 a mapping                              ``map(key, value)``
 a job's handle                         ``map(key, result)`` of its results
-a :class:`Dataset`                     like the data that it was made from
+a :class:`Dataset`                     like the data that it was created from
 a list or tuple with one of these two  several inputs, one after another
 any other iterable                     ``map(index, item)``, indices from 0
 =====================================  =======================================================
 
-Files come in the order given, the matches of a pattern in the order of their names.
+Files are read in the order given. The matches of a pattern are sorted by name.
 """
 
 from __future__ import annotations
@@ -49,9 +49,12 @@ from map_reduce.util.user_warnings import warn
 
 
 def list_inputs(data: Any) -> Sequence[Any]:
-    """Return the inputs in ``data``: several if it is a list or tuple that contains files such as
-    ``Csv(…)``, results of other jobs or datasets, otherwise one. Each element then means the same
-    as if given alone."""
+    """Return the separate inputs that ``data`` consists of.
+
+    A list or tuple counts as several inputs if it contains a file input such as ``Csv(…)``, another
+    job's results, or a dataset. Each element then means the same as if it were passed alone.
+    Anything else is a single input.
+    """
     if isinstance(data, list | tuple) and any(
         issubclass(kind, StoredInput | Files) for kind in set(map(type, data))
     ):
@@ -60,7 +63,7 @@ def list_inputs(data: Any) -> Sequence[Any]:
 
 
 def pin_inputs(data: Any) -> list[StoredInput]:
-    """Pin the inputs that are in the ring, and return them. The caller has to unpin them."""
+    """Pin and return the inputs that are stored in the DHT. The caller must unpin them."""
     pinned = [part for part in list_inputs(data) if isinstance(part, StoredInput)]
     for part in pinned:
         part.hold()
@@ -69,11 +72,13 @@ def pin_inputs(data: Any) -> list[StoredInput]:
 
 @contextlib.contextmanager
 def searching_here(*, has_cluster: bool) -> Iterator[None]:
-    """Let the error for a missing local file say that the nodes of a cluster were not asked."""
+    """Extend the error for a missing local file to say that the cluster's nodes were not
+    searched."""
     try:
         yield
     except InputMissingError as error:
-        if not has_cluster or "://" in str(error):  # an address is the same on all machines
+        # A URL refers to the same file on every machine, so the hint does not apply to it.
+        if not has_cluster or "://" in str(error):
             raise
         raise InputMissingError(
             f"{error}. Only this script's machine was searched. If only the nodes have the files, "
@@ -82,8 +87,10 @@ def searching_here(*, has_cluster: bool) -> Iterator[None]:
 
 
 def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInput]:
-    """Describe all inputs of :func:`list_inputs`. Raises as :func:`describe_input` and
-    :meth:`StoredInput.as_source`."""
+    """Return a description of each input that :func:`list_inputs` finds in ``data``.
+
+    Raises the same errors as :func:`describe_input` and :meth:`StoredInput.as_source`.
+    """
     names: dict[str, str] = {}
     return [
         part.as_source()
@@ -96,11 +103,13 @@ def describe_inputs(data: Any, *, skip_unreadable: bool = False) -> list[AnyInpu
 def describe_input(
     data: Any, skip_unreadable: bool = False, names: dict[str, str] | None = None
 ) -> ItemInput | FileInput:
-    """Describe one input. Opens no file and takes nothing from an iterator, but looks up
-    addresses.
+    """Return the description of a single input.
 
-    ``skip_unreadable``: unreadable files are no error, as long as there are others.
-    ``names``: the addresses of the job's other inputs, by the names of their files.
+    This looks up URLs, but does not open files or consume iterators.
+
+    Args:
+        skip_unreadable: whether to tolerate unreadable files, as long as some files are readable.
+        names: maps display names to the URLs of the files in the job's other inputs.
 
     Raises:
         InputTypeError: the data is neither files, nor a mapping, nor an iterable.
@@ -118,7 +127,8 @@ def describe_input(
         rows = Rows(**data._rows(), members=data.members or "")
         converters: Converters = {}
         if isinstance(data, Csv) and (data.types or data.columns):
-            from map_reduce.client.inputs.cell_rules import describe_cells  # late: few jobs need it
+            # Imported lazily, because few jobs need it.
+            from map_reduce.client.inputs.cell_rules import describe_cells
 
             cells, converters = describe_cells(data)
             rows = replace(rows, cells=cells)
@@ -181,7 +191,8 @@ def _list_files(
     names: dict[str, str],
     storage_options: Mapping[str, Any] | None = None,
 ) -> FileInput:
-    from map_reduce.client.inputs.discovery import listing  # late: it loads the readers
+    # Imported lazily, because it loads the readers.
+    from map_reduce.client.inputs.discovery import listing
 
     options = listing.encode_storage_options(storage_options)
     return listing.list_files(paths, text_format, skip_unreadable, names, options)
@@ -212,7 +223,10 @@ def _as_paths(data: list[Any] | tuple[Any, ...]) -> list[os.PathLike[str]]:
 
 
 def _warn_of_file_names(data: list[Any] | tuple[Any, ...]) -> None:
-    """Warn if items are names of files, as from ``glob.glob("*.txt")``: map gets only the names."""
+    """Warn if the items are file names, for example from ``glob.glob("*.txt")``.
+
+    The map function would receive the names, and not the contents of the files.
+    """
     first_items = data[:3]
     if first_items and all(
         type(item) is str and "\n" not in item and _is_file(item) for item in first_items
@@ -226,7 +240,8 @@ def _warn_of_file_names(data: list[Any] | tuple[Any, ...]) -> None:
 def _is_file(path: str) -> bool:
     try:
         return os.path.isfile(path)
-    except ValueError:  # a null character
+    except ValueError:
+        # The path contains a null character.
         return False
 
 
@@ -234,7 +249,8 @@ def _check_encoding(encoding: str, errors: str) -> None:
     try:
         "".encode(encoding)
         b"".decode(encoding)
-    except (LookupError, ValueError):  # a UnicodeError and a null character are ValueErrors
+    except (LookupError, ValueError):
+        # ValueError covers UnicodeError, and a name that contains a null character.
         raise InputEncodingError(
             f"{encoding!r} is not a text encoding that Python knows; try 'utf-8' or 'latin-1'"
         ) from None

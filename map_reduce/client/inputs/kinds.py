@@ -1,6 +1,6 @@
-"""The descriptions of an input, from which its splits are made.
+"""The types that describe a job's input before it is divided into splits.
 
-An input is either items in this process, or files, or splits that are already in the ring.
+An input consists of items in this process, of files, or of splits that are already in the DHT.
 """
 
 from __future__ import annotations
@@ -30,16 +30,23 @@ if TYPE_CHECKING:
     from map_reduce.client.inputs.stable.contents import SplitContent
 
 Converters = Mapping[int, Callable[[str], Any]]
-"""The user's functions in ``Csv(types=…)``, by the numbers that the format of the files has."""
+"""The user's functions from ``Csv(types=…)``, keyed by the ids that the file format refers to."""
 
 
 class ItemInput(msgspec.Struct, frozen=True):
-    """Items, or (key, value) pairs if ``keyed``. ``length`` is None if unknown.
+    """An input that consists of items in this process.
 
-    An iterator among them can be read only once. ``is_stable``: no item changes once it is yielded.
-    Each split gets a ``multiple`` of this many items, if they fit. ``begins_singly``: the first
-    splits are short, so that their results wait for no other items. ``chunks``: the items, if they
-    are pickled and cut already; ``records`` is empty then. ``begins_small``: as in ``StagePlan``.
+    Attributes:
+        records: the items. An iterator can be read only once.
+        keyed: whether the items are (key, value) pairs.
+        length: the number of items, or None if it is unknown.
+        is_stable: whether the items are guaranteed not to change after they have been yielded.
+        multiple: each split gets a multiple of this many items, if they fit.
+        begins_singly: whether the first splits are short, so that their results do not have to wait
+            for other items.
+        chunks: the items, if they are already pickled and chunked. ``records`` is empty in that
+            case.
+        begins_small: whether a small job starts with few tasks, as in ``StagePlan``.
     """
 
     records: Iterable[Any]
@@ -53,12 +60,15 @@ class ItemInput(msgspec.Struct, frozen=True):
 
 
 class FileInput(msgspec.Struct, frozen=True):
-    """Files, as absolute paths, and how to read them.
+    """An input that consists of files, with the format in which to read them.
 
-    ``skip_unreadable``: report unreadable files to the job, instead of failing here. ``unread`` has
-    those that were found already. ``pipes`` are the paths that can be read only once. For paths
-    that are addresses, ``stored`` has all that is known of the file there; such a path is also in
-    ``pipes`` if its server cannot send parts of a file.
+    Attributes:
+        paths: the absolute paths or URLs of the files.
+        skip_unreadable: whether to report unreadable files to the job instead of raising an error.
+        unread: the unreadable files that have been found so far.
+        pipes: the paths that can be read only once. This includes URLs whose server does not
+            support range requests.
+        stored: the metadata of each remote file, by URL.
     """
 
     paths: tuple[str, ...]
@@ -68,40 +78,44 @@ class FileInput(msgspec.Struct, frozen=True):
     pipes: tuple[str, ...] = ()
     stored: Mapping[str, FileText] = MappingProxyType({})
     size_bytes: int = 0
-    """The size of the files on disk when they were listed."""
+    """Total size of the files on disk at the time they were listed."""
     versions: Mapping[str, tuple[bytes, bytes]] = MappingProxyType({})
-    """For addresses whose stores tell reliably when a file changes: their ``version_digests``."""
+    """The ``version_digests`` of each URL whose store reliably reports changes to a file."""
     found_format: str = ""
-    """The name in ``INPUT_FORMATS`` that was recognised, if the user has given only paths."""
+    """The detected format, as a key of ``INPUT_FORMATS``, if the user passed only paths."""
     converters: Converters = MappingProxyType({})
     given_paths: tuple[str, ...] = ()
-    """The paths and patterns as the user has written them."""
+    """The paths and patterns as the user wrote them."""
     multiple: int = 1
     """If each file is a record, each split gets a multiple of this many files, if they fit."""
     begins_small: bool = False
-    """As in ``StagePlan``: no result depends on where the files are cut."""
+    """Whether a small job starts with few tasks, as in ``StagePlan``.
+
+    If so, no result depends on the split boundaries.
+    """
 
     def as_unread(self, path: str, error: Exception) -> UnreadFile:
-        """Describe a file that is skipped as a whole."""
+        """Return an ``UnreadFile`` that reports an entire file as skipped because of ``error``."""
         size_bytes = self.stored[path].end if path in self.stored else 0
         return UnreadFile(self.name_of(path), str(error), size_bytes)
 
     def with_rows(self, **changes: Any) -> FileInput:
-        """Return the same files with other fields of ``Rows``."""
+        """Return a copy of this input in which the given fields of ``Rows`` are replaced."""
         format = replace(self.format, rows=replace(self.format.rows, **changes))
         stored = {path: replace(text, format=format) for path, text in self.stored.items()}
         return replace(self, format=format, stored=stored)
 
     def name_of(self, path: str) -> str:
-        """Return the name of a file for people, without the secrets of its address."""
+        """Return a file's display name, which omits any credentials in its URL."""
         return self.stored[path].path if path in self.stored else path
 
 
 class RingInput(msgspec.Struct, frozen=True):
-    """Splits that are in the ring already, and do not change.
+    """An input that consists of immutable splits that are already stored in the DHT.
 
-    A job with a cache needs their ``contents``. If these were not noted when the splits were
-    stored, it reads their blocks with ``fetch_block``, which writes one to a path.
+    A job with a cache needs the splits' ``contents``. If these were not recorded when the splits
+    were stored, the job reads the blocks with ``fetch_block``, which writes a block to a given
+    path.
     """
 
     splits: tuple[Split, ...]
@@ -114,10 +128,10 @@ AnyInput = ItemInput | FileInput | RingInput
 
 
 def collect_converters(sources: Iterable[object]) -> Converters:
-    """Return the converters of all these inputs, or samples of inputs.
+    """Return the CSV converter functions of all given inputs or input samples.
 
     Raises:
-        FunctionError: a dataset needs some, but another program has them.
+        FunctionError: a dataset needs converters that only exist in the program that created it.
     """
     converters: dict[int, Callable[[str], Any]] = {}
     for source in sources:
@@ -133,6 +147,6 @@ def collect_converters(sources: Iterable[object]) -> Converters:
 
 
 def find_cell_rules(source: object) -> CellRules | None:
-    """Return the rules for the cells of CSV files, or of a dataset that stores some."""
+    """Return the cell parsing rules of a CSV input or CSV dataset, or None if it has none."""
     first = source.splits[0] if isinstance(source, RingInput) and source.splits else source
     return first.format.rows.cells if isinstance(first, FileInput | BlockText) else None

@@ -1,4 +1,4 @@
-"""Collects the blocks of a job's input, so that many are stored in one round trip."""
+"""Buffers the blocks of a job's input, so that many can be uploaded in one round trip."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ WAITING_BYTES_MAX = 16 << 20
 WAITING_BLOCKS_MAX = 256
 
 UNCHECKED_BYTES_MAX = 1 << 20
-"""So much of the input is read and stored while a node still checks the job's functions."""
+"""Maximum amount of input to read and store while a node is still checking the job's functions."""
 
 
 class PendingBlocks:
-    """Blocks that are stored by :meth:`flush` at the latest. A node in this process is no round
-    trip away, so nothing waits for it."""
+    """A write buffer for input blocks, which are stored by :meth:`flush` at the latest.
+
+    Blocks for an embedded node are stored immediately, because that takes no round trip.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -31,12 +33,15 @@ class PendingBlocks:
         self.uploaded_bytes = 0
 
     def begin_check(self, check: Callable[[], object]) -> None:
-        """Run the check of the functions beside the storing. The other methods raise its error."""
+        """Start checking the job's functions, concurrently with the upload if possible.
+
+        If a concurrent check fails, the other methods raise its error.
+        """
 
         def run() -> None:
             try:
                 check()
-            except Exception as error:  # noqa: BLE001  it is raised in the submitting thread
+            except Exception as error:  # noqa: BLE001  re-raised in the submitting thread
                 self._check_error = error
 
         if self._check is None:
@@ -47,14 +52,14 @@ class PendingBlocks:
                 check()
 
     def await_check(self) -> None:
-        """Return when the check has passed, if one was begun."""
+        """Wait for the function check, if one was started, and raise its error if it failed."""
         if self._check is not None:
             self._check.join()
         if self._check_error is not None:
             raise self._check_error
 
     def put(self, name: str, data: bytes) -> BlockRef:
-        """Return the reference that the block will have. Raises as :meth:`flush`."""
+        """Queue a block for upload and return its reference. Raises the errors of :meth:`flush`."""
         if self._session.is_embedded:
             return self._session.blocks.put(name, data)
         self._total_bytes += len(data)
@@ -68,11 +73,11 @@ class PendingBlocks:
         return ref
 
     def flush(self) -> None:
-        """Return when all blocks are acknowledged, and the check has passed.
+        """Upload all buffered blocks, and wait for the function check to pass.
 
         Raises:
             ClusterError: a block could not be stored.
-            MapReduceError: the error of the check.
+            MapReduceError: the function check failed.
         """
         waiting = self._waiting
         self._waiting = {}
@@ -91,7 +96,8 @@ class PendingBlocks:
         self.await_check()
 
     def store_functions(self, ref: BlockRef, pickled: bytes) -> None:
-        """Store the job's functions at once, since the check needs them. Raises ClusterError."""
+        """Store the job's functions immediately, since the check needs them. Raises
+        ClusterError."""
         if self._session.is_embedded:
             self._session.blocks.put(ref.name, pickled, digest=ref.digest)
         else:

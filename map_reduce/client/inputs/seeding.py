@@ -1,4 +1,4 @@
-"""Wraps the functions of a job that has a seed (``execution/seeding.py``)."""
+"""Wraps a job's functions so that their random numbers are seeded (``execution/seeding.py``)."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from map_reduce.util.user_warnings import warn
 
 
 def seed_job(job: Job, sources: Sequence[Any]) -> Job:
-    """Return the job with functions that seed their calls.
+    """Return a copy of the job whose functions seed the random number generators for each call.
 
     Raises:
-        ConfigError: a function is for whole tasks.
+        ConfigError: the map or reduce function processes whole tasks instead of single records.
     """
     seed = job.options.seed
     assert seed is not None
@@ -45,7 +45,7 @@ def seed_job(job: Job, sources: Sequence[Any]) -> Job:
 
 
 def seed_reduce(reduce: Any, combine: Any, seeder: Seeder) -> tuple[Any, Any]:
-    """Return a reduce function that seeds its calls, and its combiner."""
+    """Return the reduce function and the combiner, wrapped as needed for a job with a seed."""
     if combine is reduce and isinstance(reduce, reducers.Reducer):
         return reduce, combine
     return (
@@ -61,7 +61,7 @@ def _can_draw(function: Any) -> bool:
 
 
 def describe_job_places(sources: Sequence[Any]) -> tuple[InputPlaces, ...]:
-    """Return how the records of each input of a job get their places."""
+    """Return, for each input of a job, the rule that assigns seed paths to its records."""
     return tuple(InputPlaces(find_folder(source), _is_keyed(source)) for source in sources)
 
 
@@ -72,7 +72,7 @@ def _is_keyed(source: Any) -> bool:
 
 
 def find_folder(source: Any) -> str:
-    """Return the innermost folder that has all files of an input, with its last slash."""
+    """Return the deepest folder that contains all files of an input, with a trailing slash."""
     if isinstance(source, FileInput):
         paths = [*map(source.name_of, source.paths)]
         if len(set(paths)) < len(paths):
@@ -83,5 +83,5 @@ def find_folder(source: Any) -> str:
     else:
         splits = source.splits if isinstance(source, RingInput) else ()
         paths = [split.path for split in splits if isinstance(split, BlockText)]
-    common = os.path.commonprefix(paths)  # noqa: RUF071  they can be addresses
+    common = os.path.commonprefix(paths)  # noqa: RUF071  the paths can be URLs
     return common[: common.rfind("/") + 1]

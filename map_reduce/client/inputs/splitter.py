@@ -1,7 +1,7 @@
-"""Splits the inputs of a job.
+"""Divides the inputs of a job into splits.
 
-Small data is put into the splits themselves. Files that the nodes can open are named by their
-paths. Everything else is stored in blocks.
+Small data is embedded in the splits themselves. Files that the nodes can open are referenced by
+path. Everything else is uploaded as blocks.
 """
 
 from __future__ import annotations
@@ -52,16 +52,24 @@ if TYPE_CHECKING:
 
 
 SPEC_INLINE_BYTES_MAX = 64 << 10
-"""Data up to this size is sent in a job's specification, more in blocks."""
+"""Maximum size of the data that is inlined in a job's specification. Larger data goes in blocks."""
 
 STAMPS_PER_MESSAGE_MAX = 500
-"""A node may have to open each of these files on a network disk before it answers."""
+"""Maximum number of files per ``CheckFiles`` request.
+
+A node may have to open each file on a network disk before it responds.
+"""
 
 
 class SplitInput(NamedTuple):
-    """An input after splitting. ``readers`` are the nodes that are known to see its files.
-    ``ends``: for each of several inputs, the index after its last split. ``contents``: for a job
-    with a cache, one for each split; None for a split that cannot be recognised."""
+    """The result of dividing one or more inputs into splits.
+
+    Attributes:
+        readers: the nodes that are known to have access to the input files.
+        ends: for each input, the index after its last split.
+        contents: for a job with a cache, the content description of each split, or None for a split
+            whose content cannot be identified.
+    """
 
     splits: tuple[Split, ...]
     readers: tuple[Member, ...]
@@ -71,7 +79,7 @@ class SplitInput(NamedTuple):
 
 
 def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> bool:
-    """Whether it is known before splitting that an input has work for several slots."""
+    """Return whether an input is known, before splitting, to have work for several slots."""
     if isinstance(source, FileInput):
         from map_reduce.client.inputs.files import text_splits
 
@@ -82,8 +90,13 @@ def has_many_splits(source: AnyInput | SampleInput, items_per_chunk: int) -> boo
 
 
 class FileReaders(NamedTuple):
-    """The nodes that read some files themselves; none if these are sent, maybe for a special
-    ``reason``. ``are_all``: each node that has answered has them on the script's device."""
+    """The nodes that read a set of input files directly, without an upload.
+
+    Attributes:
+        nodes: the reading nodes. Empty if the files have to be uploaded.
+        are_all: whether every node that responded sees the files on the same device as the script.
+        reason: why the files have to be uploaded, if there is a specific reason.
+    """
 
     nodes: tuple[Member, ...] = ()
     are_all: bool = False
@@ -91,17 +104,19 @@ class FileReaders(NamedTuple):
 
 
 class InputSplitter:
-    """Splits the inputs of one job.
+    """Divides the inputs of one job into splits, and uploads them where necessary.
 
     Args:
-        slots: worker processes in the cluster; the size of splits depends on their number.
-        put: takes a block of the job's input, which is stored before the job is submitted.
-        check: begins to check that the job's functions unpickle, before anything big is stored.
-        numbered: whether the job needs the numbers of lines.
-        stable: for a job with a cache: cut by the input alone, whatever ``slots`` and ``numbered``
-            are, and describe the content of each split.
-        counter: has nodes count the lines of large files. Without it, this process counts them.
-        is_awaited, hides_splits: as ``is_awaited`` and ``begins_small`` of ``PipelineStages``.
+        slots: the number of workers in the cluster, which determines the split size.
+        put: accepts an input block, which must be stored before the job is submitted.
+        check: starts checking that the job's functions can be unpickled. It is called before any
+            large upload.
+        numbered: whether the job needs line numbers.
+        stable: whether the job uses the cache. If so, split boundaries depend only on the input,
+            not on ``slots`` or ``numbered``, and the content of each split is described.
+        counter: used to count the lines of large files on the nodes. If None, this process counts
+            them.
+        is_awaited, hides_splits: see ``is_awaited`` and ``begins_small`` of ``PipelineStages``.
     """
 
     def __init__(
@@ -126,16 +141,18 @@ class InputSplitter:
         self._counter = counter
         self._is_awaited = is_awaited
         self._hides_splits = hides_splits
-        self._file_bytes = 0  # of all inputs
-        self._readers: tuple[Member, ...] = ()  # they see all files so far that are not sent
+        # Total size of the files in all inputs.
+        self._file_bytes = 0
+        # The nodes that have access to all files so far, not counting uploaded files.
+        self._readers: tuple[Member, ...] = ()
 
     def prepare(
         self, source: AnyInput | SampleInput, *, keep_sample: bool
     ) -> AnyInput | SampleInput:
-        """Return an input that can still be sampled after it was split.
+        """Return the input in a form that can still be sampled after it has been split.
 
-        Data from pipes is stored in blocks first. With ``keep_sample``, some items are set aside
-        while they are read. Raises as :meth:`split`.
+        Data from pipes is stored in blocks first. With ``keep_sample``, a sample of the items is
+        retained while they are read. Raises the same errors as :meth:`split`.
         """
         if keep_sample and isinstance(source, ItemInput):
             from map_reduce.client.inputs.sampling import reservoir
@@ -155,9 +172,9 @@ class InputSplitter:
         return self._store_files(source)
 
     def split(self, sources: Sequence[AnyInput | SampleInput]) -> SplitInput:
-        """Split all inputs, one after another.
+        """Split all inputs, and concatenate their splits in order.
 
-        Raises InputError, ClusterError, and what ``check`` raises.
+        Raises InputError, ClusterError, or any error from ``check``.
         """
         self._file_bytes = sum(one.size_bytes for one in sources if isinstance(one, FileInput))
         inputs = [self._with_converters(self._split_source(source), source) for source in sources]
@@ -172,7 +189,7 @@ class InputSplitter:
     def count_lines(
         self, readers: Sequence[Member], parts: Sequence[FileText]
     ) -> dict[FileText, LineCount]:
-        """Have these nodes count the lines of large files; see ``remote_line_counts.py``."""
+        """Count the lines of large files on the given nodes; see ``remote_line_counts.py``."""
         if self._counter is None or not (readers and parts):
             return {}
         from map_reduce.client.inputs.files import remote_line_counts
@@ -180,8 +197,10 @@ class InputSplitter:
         return remote_line_counts.count_on_nodes(self._counter, readers, parts)
 
     def store(self, source: ItemInput | FileInput) -> RingInput:
-        """Store an entire input in blocks that outlive a job. If the splits are stable, their
-        contents come with them."""
+        """Store an entire input in blocks that outlive a single job.
+
+        If the splits are stable, the result includes their content descriptions.
+        """
         if isinstance(source, FileInput):
             _check_table_rows(source)
             return self._store_files(source, lasting=True)
@@ -191,7 +210,7 @@ class InputSplitter:
         return RingInput(splits, tuple(contents))
 
     def _with_converters(self, split: SplitInput, source: AnyInput | SampleInput) -> SplitInput:
-        """Let the contents of the splits depend on the user's functions for their cells."""
+        """Include the user's CSV converter functions in the splits' content descriptions."""
         if not (self._stable and (converters := collect_converters([source]))):
             return split
         from map_reduce.client.inputs.stable.contents import with_converters
@@ -218,13 +237,17 @@ class InputSplitter:
     def _one_for_each(
         self, splits: Sequence[Split], contents: Sequence[SplitContent | None]
     ) -> tuple[SplitContent | None, ...]:
-        """Complete the contents of the first splits. Samples and unread files have none."""
+        """Pad ``contents`` with None to the number of splits. Return () for a job without a cache.
+
+        Samples and skipped files have no content description.
+        """
         return (*contents, *[None] * (len(splits) - len(contents))) if self._stable else ()
 
     def _chunks(
         self, source: ItemInput, contents: list[SplitContent | None]
     ) -> Iterator[InlineItems]:
-        """Yield the chunks; if they are stable, add the content of each to ``contents``."""
+        """Yield the pickled chunks. For stable splits, append their descriptions to
+        ``contents``."""
         items_per_chunk = self._session.cluster.items_per_chunk
         if not self._stable:
             yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)
@@ -236,8 +259,11 @@ class InputSplitter:
             yield chunk
 
     def _inline_or_store(self, chunks: Iterator[InlineItems]) -> Iterator[Split]:
-        """Send few bytes inside the job's specification: then no block is stored, and no node is
-        asked before the job is submitted."""
+        """Yield the chunks inline if their total size is small, and as blocks otherwise.
+
+        Inline data is sent in the job's specification, so no node has to be contacted before the
+        job is submitted.
+        """
         small: list[InlineItems] = []
         size_bytes = 0
         for chunk in chunks:
@@ -282,7 +308,8 @@ class InputSplitter:
             if isinstance(block, UnreadFile):
                 unread.append(block)
             else:
-                if lasting or files.pipes:  # other files were looked at when the job began
+                # For any other input, the detected format was reported when the job started.
+                if lasting or files.pipes:
                     tell_recognised(self._session, block.path, describe_guesses(block.format))
                 splits.append(self._store_text(block, lasting))
                 if self._stable:
@@ -311,7 +338,9 @@ class InputSplitter:
             if readers.nodes and (readers.are_all or self._hides_splits):
                 count = partial(self.count_lines, readers.nodes)
                 plan = cuts.plan(numbered=self._numbered, count=count)
-            elif readers.nodes:  # sums of floats, batches and saved files are as if it was sent
+            elif readers.nodes:
+                # Use the same boundaries as an upload would, so that float sums, batches and saved
+                # files do not depend on whether the nodes can read the input.
                 plan = cuts.plan_as_blocks()
         if plan is None or not readers.nodes:
             from map_reduce.client.inputs.files import upload_policy
@@ -326,7 +355,7 @@ class InputSplitter:
         return SplitInput(splits, readers.nodes, plan.total_bytes, contents=contents)
 
     def _find_readers(self, stamps: tuple[FileStamp, ...], splits: Iterable[Split]) -> FileReaders:
-        """Find the nodes that see these files and the earlier ones."""
+        """Return the nodes that have access to these files and to the files of earlier inputs."""
         session = self._session
         check = self._counter
         members = session.with_retries(session.listed_members)
@@ -335,8 +364,9 @@ class InputSplitter:
         seeing = {at for at, seen in answers.items() if seen.all_seen or seen.on_other_device}
         readers = tuple(member for member in self._readers or members if member in seeing)
         are_all = all(seen.all_seen for seen in answers.values())
-        # Files that are sent have other keys in the cache. So with a cache, a silent node must not
-        # decide, and no further rule may be added: either would lose all entries.
+        # Uploaded files have different cache keys. So with a cache, an unresponsive node must not
+        # affect this decision, and no new rule may be added here: either would invalidate all cache
+        # entries.
         if are_all and (self._stable or len(answers) == len(members)):
             return FileReaders(readers, are_all)
         if check is None or session.uses_engine:
@@ -350,7 +380,7 @@ class InputSplitter:
         return FileReaders(readers, are_all)
 
     def _ask_for(self, stamps: tuple[FileStamp, ...], member: Member) -> FilesSeen | None:
-        """Return the node's answer for all of these files; None if it is silent."""
+        """Ask a node whether it sees all of these files. Return None if it does not respond."""
         worst = FilesSeen(True)
         for start in range(0, len(stamps), STAMPS_PER_MESSAGE_MAX):
             message = CheckFiles(stamps[start : start + STAMPS_PER_MESSAGE_MAX])
@@ -366,12 +396,13 @@ class InputSplitter:
 
 
 def _check_table_rows(files: FileInput) -> None:
-    if files.format.rows.kind:  # not for plain lines
+    # Plain lines have no record kind, and need no check.
+    if files.format.rows.kind:
         from map_reduce.client.inputs.inference import table_warnings
 
         table_warnings.warn_of_non_data_rows(files)
 
 
 def _unread_splits(unread: Sequence[UnreadFile]) -> tuple[UnreadFiles, ...]:
-    """Return the message that tells a job which files it has to skip."""
+    """Return the split that reports the skipped files to the job, or () if there are none."""
     return (UnreadFiles(tuple(unread)),) if unread else ()

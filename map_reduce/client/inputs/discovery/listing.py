@@ -1,4 +1,4 @@
-"""Lists the files of an input, on this machine and at remote addresses."""
+"""Lists the local and remote files of an input."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ if TYPE_CHECKING:
 
 
 WARNINGS_MAX = 3
-"""The number of warnings about the files of one address."""
+"""Maximum number of warnings to show for the files of one URL."""
 
 
 def stat_file(path: str) -> os.stat_result:
-    """Return the file's status.
+    """Return the ``os.stat`` result of a local input file.
 
     Raises:
         InputMissingError: the file does not exist.
@@ -76,7 +76,10 @@ def stat_file(path: str) -> os.stat_result:
 
 
 def _is_pipe(path: str, status: os.stat_result) -> bool:
-    """Whether its size is unknown; the files in /proc have one of 0."""
+    """Return whether a file must be read like a pipe, because its size is unknown.
+
+    This includes files in /proc, which report a size of 0.
+    """
     is_virtual = path.startswith("/proc/") and not status.st_size
     return path == storage_pipes.STANDARD_INPUT or stat.S_ISFIFO(status.st_mode) or is_virtual
 
@@ -88,7 +91,7 @@ def list_files(
     names: dict[str, str],
     storage_options: str = "",
 ) -> FileInput:
-    """Expand paths, patterns and addresses into the files of one input."""
+    """Expand paths, patterns and URLs into a ``FileInput``."""
     absolute_paths: list[str] = []
     size_bytes = 0
     pipes: list[str] = []
@@ -134,7 +137,8 @@ def list_files(
         raise errors[0]
     stored = remote_files.stored
     if table:
-        from map_reduce.client.inputs.discovery import table_folders  # late: few jobs need them
+        # Imported lazily, because few jobs need these modules.
+        from map_reduce.client.inputs.discovery import table_folders
         from map_reduce.readers.tables.partition_columns import find_text_partitions
 
         named_in_full = (file for group in groups if not group.is_listed for file in group.files)
@@ -151,7 +155,10 @@ def list_files(
 
 
 class _PathMatches(msgspec.Struct, frozen=True):
-    """The files of one path. ``is_listed``: it is a pattern or a folder, not a file's name."""
+    """The files that one of the user's paths expands to.
+
+    ``is_listed`` is true if the path is a pattern or a folder, and false if it names a single file.
+    """
 
     path: str
     files: Sequence[str | StoredFile]
@@ -159,17 +166,21 @@ class _PathMatches(msgspec.Struct, frozen=True):
 
 
 def _of_kind(group: _PathMatches, kind: str) -> _PathMatches:
-    """Skip the files of a pattern that are of another kind."""
+    """Drop the matches of a pattern that cannot contain records of the given kind."""
     if len(group.files) < 2 or not kind:
         return group
-    from map_reduce.client.inputs.discovery import match_filter  # late: lines do not need it
+    # Imported lazily, because inputs of plain lines do not need it.
+    from map_reduce.client.inputs.discovery import match_filter
 
     return replace(group, files=match_filter.choose_matches(group.path, group.files, kind))
 
 
 def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | StoredFile]]:
-    """Yield the files of each path. A pattern loses the files that are named in full, or that a
-    different pattern has matched before it."""
+    """Yield the files of each path, without duplicates from overlapping patterns.
+
+    A pattern omits files that are named explicitly, or that an earlier, different pattern has
+    matched.
+    """
     if len(groups) < 2 or not any(group.is_listed for group in groups):
         yield from (group.files for group in groups)
         return
@@ -185,7 +196,7 @@ def _without_overlap(groups: list[_PathMatches]) -> Iterator[Sequence[str | Stor
 
 
 def _identity(file: str | StoredFile) -> str:
-    """Return a text that is equal for all ways to write the path or address of a file."""
+    """Return a string that is equal for all spellings of a file's path or URL."""
     if isinstance(file, str):
         return real_path(file)
     scheme, _, rest = file.address.partition("://")
@@ -206,10 +217,10 @@ def _display_name(path: str) -> str:
 
 
 def encode_storage_options(storage_options: Mapping[str, Any] | None) -> str:
-    """Return the options for an fsspec file system as they are sent to nodes.
+    """Encode the options of an fsspec file system as JSON, so that they can be sent to the nodes.
 
     Raises:
-        ConfigError: an option cannot be sent.
+        ConfigError: an option cannot be serialized.
     """
     if not storage_options:
         return ""
@@ -223,7 +234,7 @@ def encode_storage_options(storage_options: Mapping[str, Any] | None) -> str:
 
 
 def local_path(address: str) -> str:
-    """Return the path in a ``file://`` address; other addresses stay as they are."""
+    """Convert a ``file://`` URL to a local path. Return any other URL unchanged."""
     scheme, _, path = address.partition("://")
     if scheme.lower() != "file":
         return address
@@ -236,13 +247,13 @@ def local_path(address: str) -> str:
 
 
 class _RemoteFiles:
-    """Looks up files at addresses, all together.
+    """Looks up all URLs of an input concurrently, and collects the metadata of their files.
 
     Args:
-        names: the addresses of all inputs of the job, by the names of their files.
+        names: maps display names to URLs, for the files of all of the job's inputs.
 
     Attributes:
-        stored: the files that were taken.
+        stored: the metadata of the files that were added with :meth:`take`, by URL.
         versions: see :class:`FileInput`.
     """
 
@@ -260,21 +271,24 @@ class _RemoteFiles:
             from map_reduce.readers.storage.connections import disconnect
 
             if any(address.lower().startswith("hf:") for address in addresses):
-                disconnect()  # its client keeps listings, whose old hashes would find old results
+                # The Hugging Face client caches listings, and their stale hashes would match
+                # outdated cache entries.
+                disconnect()
             is_table = readers_kinds.get_record_kind(format).is_table
             self._listings = find_all_files(
                 addresses, self._storage, format.rows if is_table else None
             )
 
     def matches(self, address: str) -> _PathMatches:
-        """Return the files at an address, and warn of files that are skipped."""
+        """Return the files that a URL expands to, and warn about skipped files."""
         listing = self._listings[address]
         for text in listing.warnings[:WARNINGS_MAX]:
             warn(text)
         return _PathMatches(address, listing.files, listing.is_listed)
 
     def name_of(self, file: StoredFile) -> str:
-        """Return a name without secrets that no other address of the job has."""
+        """Return a display name for the file that has no credentials and is unique within the
+        job."""
         name = first = public_name(file.address)
         number = 1
         while self._names.setdefault(name, file.address) != file.address:
@@ -283,8 +297,10 @@ class _RemoteFiles:
         return name
 
     def take(self, file: StoredFile) -> tuple[str, bool, int]:
-        """Return the file's address, whether it can be read only as a whole, and its size. Raises
-        InputError."""
+        """Add a remote file to the input. Raises InputError if its lookup failed.
+
+        Returns its URL, whether it can only be read as a whole, and its size.
+        """
         from map_reduce.readers.storage.file_status import storage_for, version_digests
 
         if file.error is not None:

@@ -1,7 +1,7 @@
-"""Searches the disks of this machine (``search.py``).
+"""Implements the file search of ``search.py`` for the local file system.
 
-No record must be counted twice. So a file that is found in several ways, such as by a link, is
-found once.
+No record may be counted twice, so a file that is reachable through several paths, for example
+through a symlink, is returned only once.
 """
 
 from __future__ import annotations
@@ -33,12 +33,13 @@ from map_reduce.util.user_warnings import warn
 
 
 def find_local_files(path: str, table: Rows | None = None) -> list[str]:
-    """Return the files of a pattern, of a folder that ``save`` has written, or of a table's folder.
-    For any other path that exists, return that path.
+    """Return the files of a pattern, of a folder written by ``save``, or of a table's folder.
+
+    Any other existing path is returned as it is.
 
     Raises:
         InputMissingError: there is no such file.
-        InputUnreadableError: the files could have too many or too few rows.
+        InputUnreadableError: reading the files could duplicate or miss rows.
     """
     path = with_slashes(path)
     expanded = with_slashes(os.path.expanduser(path))
@@ -60,7 +61,7 @@ def find_local_files(path: str, table: Rows | None = None) -> list[str]:
 
 
 def _choose_search(pattern: str) -> LocalSearch:
-    """Return the search for a path that does not exist. Raises InputMissingError."""
+    """Treat a nonexistent path as a pattern, and return its search. Raises InputMissingError."""
     if broken := local.explain_broken_address(pattern):
         raise InputMissingError(broken)
     if not glob.has_magic(pattern):
@@ -68,7 +69,9 @@ def _choose_search(pattern: str) -> LocalSearch:
         raise InputMissingError(f"no file {shown!r}{_describe_start(pattern)}")
     search = LocalSearch(pattern, *split_root(pattern))
     for folder in map(Path.as_posix, Path(pattern).parents):
-        if glob.has_magic(folder) and _exists(folder) and not search.walk():  # as "copy [1]" does
+        # The name of an existing folder can look like a pattern, such as "copy [1]". Take it
+        # literally if the pattern matches nothing otherwise.
+        if glob.has_magic(folder) and _exists(folder) and not search.walk():
             return LocalSearch(pattern, *split_root(glob.escape(folder) + pattern[len(folder) :]))
     return search
 
@@ -78,12 +81,13 @@ def _describe_start(path: str) -> str:
 
 
 class LocalSearch(FileSearch[str]):
-    """A search whose files and folders are described by their paths."""
+    """A search of the local file system, which represents files and folders by their paths."""
 
     def __init__(self, given: str, root: str, pattern: str) -> None:
         parts = pattern.split("/")
         if not parts[-1] and os.path.basename(pattern.rstrip("/")) != "**":
-            parts[-1] = os.curdir  # only folders match
+            # A pattern with a trailing slash matches only folders.
+            parts[-1] = os.curdir
         super().__init__(given, root, root, PathPattern(parts, FOLD_NAME))
         self._no_match = f"no file{_describe_start(given)}"
         self._has_warned_of_link = False
@@ -102,9 +106,10 @@ class LocalSearch(FileSearch[str]):
             yield below, start + name, is_folder
 
     def _scan(self, start: str, parts: list[str]) -> dict[str, bool]:
-        """Return the names in a folder that can match these parts, and whether each is a folder.
+        """Map the names in a folder that may match these pattern parts to whether each is a folder.
 
-        Only a wildcard needs the permission to list the folder.
+        The folder is listed only for a wildcard, so literal names work without the permission to
+        list it.
         """
         entries = {
             part: os.path.isdir(long_form(start + part))
@@ -125,7 +130,8 @@ class LocalSearch(FileSearch[str]):
         return entries
 
     def _warn_of_link(self, link: str) -> None:
-        """Warn if a link leads to a folder elsewhere, because its files are not read."""
+        """Warn that a symlinked folder is not read, if its target is outside the searched
+        folder."""
         start = real_path(self._given.partition("**")[0] or ".")
         if not f"{real_path(link)}/".startswith(join_path(start, "")):
             inside = join_path(link, "**", self._pattern.file_name)
@@ -145,7 +151,7 @@ class LocalSearch(FileSearch[str]):
         return {path: path for path in unique_files(sorted(files))}
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:
-        """Check the folders above the files, also where links lead."""
+        """Check for a versioned table in the files' parent folders, after resolving symlinks."""
         real = {folder: real_path(folder) for folder in set(map(os.path.dirname, paths))}
         files = [join_path(real[folder], name) for folder, name in map(os.path.split, paths)]
         super()._check_versions([*files, *map(real_path, filter(os.path.islink, paths))], table)
@@ -170,21 +176,23 @@ class LocalSearch(FileSearch[str]):
 def _exists(path: str) -> bool:
     try:
         return os.path.lexists(long_form(path))
-    except ValueError:  # a null character
+    except ValueError:
+        # The path contains a null character.
         return False
 
 
 def unique_files(paths: list[str]) -> list[str]:
-    """Return one path for each file, in order."""
+    """Return the sorted paths, keeping only one of several paths that lead to the same file."""
     by_identity: dict[tuple[int, int, str], str] = {}
     for path in paths:
         try:
             status = os.stat(long_form(path))
-        except OSError:  # the job reports it when it reads the file
+        except OSError:
+            # The job reports the error when it reads the file.
             by_identity[0, 0, os.path.abspath(path)] = path
             continue
-        # Hard links count as different files, because nothing tells which name is the original.
-        # Some network drives give all files the inode 0.
+        # Hard links count as different files, because there is no way to know which name is the
+        # original. Some network drives report inode 0 for every file.
         real = real_path(path) if status.st_nlink > 1 or not status.st_ino else ""
         identity = status.st_dev, status.st_ino, real
         if identity not in by_identity or real_path(path) == absolute_path(path):

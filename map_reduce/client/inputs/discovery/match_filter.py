@@ -1,4 +1,4 @@
-"""Skips the matches of a pattern that are of another kind, such as a README among tables."""
+"""Skips the matches of a pattern that have a different format, such as a README among tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def choose_matches(
     pattern: str, files: Sequence[str | StoredFile], kind: str
 ) -> Sequence[str | StoredFile]:
-    """Return the files that can have records of this kind, and warn of the others."""
+    """Return the files that can contain records of this kind, and warn about the others."""
     if kind not in RECORD_KINDS or are_of_one_kind(names := [*map(_name_of, files)]):
         return files
     choice = FileChoice(kind)

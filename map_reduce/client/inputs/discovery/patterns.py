@@ -1,8 +1,8 @@
-"""Matches paths against a pattern, by the same rules on disk and in stores.
+"""Matches paths against a glob pattern, with the same rules for local and remote files.
 
-Wildcards do not match hidden names, which begin with a dot or ``~$``. System files such as
-``desktop.ini`` match only a pattern that asks for them. ``**`` stands for any number of folders,
-but not for links to folders, as in bash.
+Wildcards do not match hidden names, which start with a dot or ``~$``. System files such as
+``desktop.ini`` match only if the pattern asks for them explicitly. ``**`` matches any number of
+folders but, as in bash, does not follow symlinks to folders.
 """
 
 from __future__ import annotations
@@ -22,13 +22,15 @@ _WILDCARD = re.compile(r"[*?\[]")
 
 
 class PathPattern:
-    """A pattern for the paths below a folder. A path is a sequence of names.
+    """A glob pattern for the paths below a folder. A path is represented as a sequence of names.
 
     Args:
-        fold: returns the form in which names are compared.
+        parts: the components of the pattern between its slashes.
+        fold: normalises a name for comparison.
 
     Attributes:
-        links: the folders that ``**`` does not enter. Add each before asking about it.
+        links: the symlinked folders, which ``**`` does not enter. A folder must be added here
+            before it is passed to any method.
     """
 
     def __init__(self, parts: Sequence[str], fold: Callable[[str], str] = str) -> None:
@@ -40,20 +42,23 @@ class PathPattern:
 
     @property
     def prefix(self) -> str:
-        """The text with which all matching paths begin."""
+        """The literal prefix that all matching paths start with."""
         return _WILDCARD.split(self._parts[0])[0]
 
     @property
     def file_name(self) -> str:
-        """The pattern for the last name of a path."""
+        """The last component of the pattern, which matches the file name."""
         return self._parts[-1]
 
     def next_parts(self, folder: Names) -> list[str]:
-        """Return the parts that a name in this folder can match; none if nothing below it can."""
+        """Return the pattern components that a name in this folder can match.
+
+        The list is empty if nothing below the folder can match.
+        """
         return [self._parts[at] for at in self._positions(folder) if at < len(self._parts)]
 
     def matches(self, path: Names) -> bool:
-        """Whether a file with this path matches."""
+        """Return whether a file with this path matches the pattern."""
         name = path[-1]
         part = self.file_name
         return (
@@ -63,7 +68,8 @@ class PathPattern:
         )
 
     def _positions(self, folder: Names) -> set[int]:
-        """Return the numbers of parts that the path of this folder can have used up."""
+        """Return all positions in the pattern that can be reached by matching this folder's
+        path."""
         if folder not in self._known:
             before = self._positions(folder[:-1])
             self._known[folder] = self._skip_globstars(
@@ -78,14 +84,18 @@ class PathPattern:
         return self._known[folder]
 
     def _fits(self, name: str, part: str) -> bool:
-        """Whether a name matches a part, and is not hidden from it. A single dot is never hidden:
-        an upload of ``./a.txt`` leaves it in the key."""
+        """Return whether a name matches a pattern component, taking hidden names into account.
+
+        A single dot never counts as hidden, because uploading ``./a.txt`` leaves the dot in the
+        object key.
+        """
         return fnmatch.fnmatchcase(self._fold(name), self._fold(part)) and (
             not is_hidden_name(name) or name == "." or part.startswith(name[0])
         )
 
     def _skip_globstars(self, positions: set[int]) -> set[int]:
-        """Add the positions after ``**``, which also matches no folder at all."""
+        """Add the position after each ``**`` in ``positions``, since ``**`` can match zero
+        folders."""
         for at, part in enumerate(self._parts):
             if part == "**" and at in positions:
                 positions.add(at + 1)
@@ -93,8 +103,10 @@ class PathPattern:
 
 
 def without_temporary(pattern: str, paths: Sequence[str], warnings: list[str]) -> list[str]:
-    """Skip the matches in ``_temporary`` folders that the pattern does not name, and add a
-    warning. They repeat records of the finished files."""
+    """Drop the matches in ``_temporary`` folders that the pattern does not name, with a warning.
+
+    Such files duplicate records of the finished files.
+    """
     named = pattern.split("/").count(TEMPORARY)
     kept = [
         path

@@ -1,6 +1,6 @@
-"""Names the files that a save keeps in its folder, for those who write there and those who read.
+"""Names of the auxiliary files in a ``save`` folder, shared by the code that writes and reads it.
 
-``client/results/publishing.py`` describes how a save uses them.
+``client/results/publishing.py`` describes how a save uses these files.
 """
 
 from __future__ import annotations
@@ -9,24 +9,25 @@ import json
 import re
 
 MANIFEST = ".saving"
-"""The file that lists the files which do not count if the save ends at this moment."""
+"""Name of the manifest, which lists the files to ignore if the save is interrupted right now."""
 
 STAGING = re.compile(r"\.staging-\d+-[0-9a-f]{24}")
-"""The name of a folder into which the tasks of a running ``save`` put their files."""
+"""Pattern for the name of the staging folder to which the tasks of a running ``save`` write."""
 
 
 def is_unfinished(name: str) -> bool:
-    """Whether this is the name that a save gives to a file until it is complete."""
+    """Return whether this is the temporary name that a save gives to an incomplete file."""
     name = name.rpartition("/")[2]
     return name.startswith(".") and name.endswith(".unfinished")
 
 
 def parse_manifest(manifest: bytes) -> set[str]:
-    """Return the file names in a manifest. Its last complete list counts."""
+    """Return the file names in the last complete line of a manifest."""
     for line in reversed(manifest.splitlines()):
         try:
             names = json.loads(line)
-        except ValueError:  # the save has not acted on an incomplete line
+        except ValueError:
+            # The line is incomplete, so the save has not acted on it yet.
             continue
         if isinstance(names, list):
             return set(map(str, names))

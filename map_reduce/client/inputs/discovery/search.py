@@ -1,14 +1,14 @@
-"""Finds the files of a pattern or a folder, by the same rules on a disk and in any store.
+"""Finds the files of a pattern or a folder, with the same rules for local disks and remote stores.
 
-:class:`FileSearch` has the rules. A subclass only lists folders and reads small files::
+:class:`FileSearch` implements the rules. A subclass only lists folders and reads small files::
 
-    walk ──▶ refuse half-saved folders ──┬─▶ matches       the files of a pattern
-                                         ├─▶ table         those of a Parquet folder
-                                         └─▶ saved_parts   those that ``save`` has written
+    walk ──▶ reject half-saved folders ──┬─▶ matches       the files of a pattern
+                                         ├─▶ table         the files of a Parquet folder
+                                         └─▶ saved_parts   the files written by ``save``
 
-The walk lists only the folders that the pattern can enter. The ``glob`` of fsspec is not used,
-because it leaves out files without an error: those in folders that cannot be listed, keys that are
-also prefixes, and many forms of links in web pages.
+The walk lists only folders in which the pattern can match. We do not use fsspec's ``glob``, because
+it silently omits files in folders that cannot be listed, keys that are also prefixes, and many
+forms of links in web pages.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from map_reduce.util.redaction import redact_argument
 from map_reduce.util.user_warnings import warn
 
 SUMMARIES = ("_metadata", "_common_metadata", "_SUCCESS")
-"""Files that describe the other files of a table. The first two look like Parquet files."""
+"""Names of a table's metadata files. The first two look like Parquet files."""
 
 MAGIC_BYTES = 6
-"""How many bytes it takes to recognise Parquet and Arrow."""
+"""Number of leading bytes needed to recognise a Parquet or Arrow file."""
 
 _PART = re.compile(r"([^/=]*=[^/]*/)*part-\d{5,}(\.\w+)+")
 
@@ -46,27 +46,30 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 Entry = tuple[Names, File, bool]
-"""The path of a file or folder below the root, its description, and whether it is a folder."""
+"""A folder entry: its path below the root, its ``File`` object, and whether it is a folder."""
 
 
 class HalfSavedError(InputUnreadableError):
-    """A folder can have too many or too few rows. It is never skipped as one unreadable file."""
+    """Raised if an incomplete save could cause a folder's rows to be duplicated or missing.
+
+    Unlike the error for a single unreadable file, this error is never skipped.
+    """
 
 
 class FileSearch(ABC, Generic[File]):
-    """One search for the files below a folder. Its methods raise InputError.
+    """Base class for a single search for the files below a folder. Its methods raise InputError.
 
     Args:
-        given: the pattern or the folder, as the user has written it.
-        root: the text with which all paths begin; usually it ends with a slash.
-        top: the description of that folder.
+        given: the pattern or folder as the user wrote it.
+        root: the common prefix of all paths. It usually ends with a slash.
+        top: the ``File`` object that represents the root folder.
 
     Attributes:
-        warnings: for the caller to give, since a search can run in any thread.
+        warnings: messages for the caller to emit, because a search can run in any thread.
     """
 
     _no_match: str
-    """The end of the sentence "the pattern matches …", with advice."""
+    """The text that completes the error message "the pattern … matches", including any hint."""
 
     def __init__(self, given: str, root: str, top: File, pattern: PathPattern) -> None:
         self.warnings: list[str] = []
@@ -74,14 +77,16 @@ class FileSearch(ABC, Generic[File]):
         self._root = root
         self._top = top
         self._pattern = pattern
-        self._saving: set[str] = set()  # the folders in which a manifest was seen
-        self._unlisted: set[str] = set()  # those in which the walk would not see one
+        # Folders in which the walk has found a manifest.
+        self._saving: set[str] = set()
+        # Folders in which the walk would miss a manifest, because it does not list them.
+        self._unlisted: set[str] = set()
         while partition := re.search(r"[^/=]*=[^/]*/$", root):
             root = root[: partition.start()]
             self._unlisted.add(root)
 
     def matches(self, table: Rows | None = None) -> list[File]:
-        """Return the files that match the pattern, in order. There is at least one."""
+        """Return the sorted files that match the pattern. Raises InputMissingError if none does."""
         files = self._distinct(self._find())
         paths = without_temporary(self._given, [*files], self.warnings)
         if table:
@@ -95,8 +100,9 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def table(self, table: Rows) -> list[File]:
-        """Return the Parquet and Arrow files of the table in the folder."""
-        from map_reduce.client.inputs.discovery import table_folders  # late: few jobs need it
+        """Return the Parquet and Arrow files that make up the table in the folder."""
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.inputs.discovery import table_folders
 
         files = self._distinct(self._find())
         paths = table_folders.table_files(
@@ -109,8 +115,9 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def saved_parts(self) -> list[File]:
-        """Return the files of the folder in their order, if all are the parts of a save."""
-        # Any folder can be named by mistake, so its own names decide whether it is searched.
+        """Return the folder's part files in order, or [] unless all were written by ``save``."""
+        # The user can pass any folder by mistake, so check its top-level names before searching it
+        # recursively.
         names = self._list_names(self._given) or []
         if any(name.startswith(MANIFEST) for name in names):
             names = [name for name in names if name != MANIFEST and not is_unfinished(name)]
@@ -126,11 +133,12 @@ class FileSearch(ABC, Generic[File]):
         return [files[path] for path in paths]
 
     def _find(self) -> dict[str, File]:
-        """Return the matching files by their paths, unless they are from a half-saved folder."""
+        """Return the matching files by path. Raises HalfSavedError if a save is incomplete."""
         files = self.walk()
         folders = [one for one in sorted(self._saving | self._unlisted) if _below(one, files)]
         manifests = [*self._map(self._try_read, [folder + MANIFEST for folder in folders])]
-        # A running save can have gone on between the listing and the reading of its manifest.
+        # A running save may have progressed between the listing and the reading of its manifest, so
+        # list the files again.
         later = self.walk() if self._saving or any(manifests) else files
         for folder, leftovers in zip(folders, map(parse_manifest, manifests), strict=True):
             found = _below(folder, files)
@@ -147,7 +155,7 @@ class FileSearch(ABC, Generic[File]):
         return files
 
     def walk(self) -> dict[str, File]:
-        """Return the matching files by their paths, in any order and without any check."""
+        """Return the matching files by path, unsorted and without any consistency checks."""
         files: dict[str, File] = {}
         waiting: list[tuple[Names, File]] = [((), self._top)]
         entered: set[Names] = set()
@@ -167,9 +175,13 @@ class FileSearch(ABC, Generic[File]):
         return files
 
     def warn_of_delta_logs(self, paths: Collection[str], table: Rows) -> None:
-        """Warn at once if a Delta log changes the rows of files that are named in full. They can be
-        anywhere on this disk or server, and of any version of their table."""
-        from map_reduce.client.inputs.discovery import table_folders, table_logs  # late: as above
+        """Warn immediately if a Delta log changes the rows of explicitly named files.
+
+        The files can be anywhere on this disk or server, and can belong to any version of their
+        table.
+        """
+        # Imported lazily, because few jobs need these modules.
+        from map_reduce.client.inputs.discovery import table_folders, table_logs
 
         roots = table_folders.list_parents(paths)
         logs = self._map(self._list_names, [f"{root}/_delta_log" for root in roots])
@@ -180,8 +192,9 @@ class FileSearch(ABC, Generic[File]):
                 table_logs.are_current_in_delta(root, files, log, read, table.partitions, warn)
 
     def _check_versions(self, paths: list[str], table: Rows) -> None:
-        """Refuse files that can have old rows of a Delta, Hudi or Iceberg table."""
-        from map_reduce.client.inputs.discovery import table_folders  # late: few jobs need it
+        """Reject files that may contain outdated rows of a Delta, Hudi or Iceberg table."""
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.inputs.discovery import table_folders
 
         table_folders.refuse_versioned_tables(
             paths,
@@ -192,21 +205,25 @@ class FileSearch(ABC, Generic[File]):
         )
 
     def _map(self, function: Callable[[T], U], items: Sequence[T]) -> Iterable[U]:
-        """Return the results in order. A store sends the requests at the same time."""
+        """Map ``function`` over the items in order. Remote searches make the calls concurrently."""
         return map(function, items)
 
     @abstractmethod
     def _list(self, path: Names, folder: File) -> Iterable[Entry[File]]:
-        """Return the entries of a folder that can match, and its manifest. They can be at any depth
-        below it. A subfolder without access causes a warning."""
+        """Return the entries of a folder that may match the pattern, including its manifest.
+
+        The entries can be at any depth below the folder. An inaccessible subfolder causes a
+        warning.
+        """
 
     @abstractmethod
     def _list_names(self, folder: str) -> list[str] | None:
-        """Return the names in any folder, or None if it is missing or not accessible."""
+        """Return the names in an arbitrary folder, or None if it is missing or inaccessible."""
 
     @abstractmethod
     def _distinct(self, files: dict[str, File]) -> dict[str, File]:
-        """Return the files in order, without those that only lead to another of them."""
+        """Return the files in sorted order, without links or redirects to other files among
+        them."""
 
     @abstractmethod
     def _read(self, path: str) -> bytes:
@@ -214,7 +231,7 @@ class FileSearch(ABC, Generic[File]):
 
     @abstractmethod
     def _try_read(self, path: str) -> bytes:
-        """Like :meth:`_read`, but a file that is missing or not accessible is empty."""
+        """Like :meth:`_read`, but return ``b""`` if the file is missing or inaccessible."""
 
     @abstractmethod
     def _read_magic(self, file: File) -> bytes | None:

@@ -1,4 +1,4 @@
-"""Searches a remote store (``search.py``), with few requests, which run at the same time."""
+"""Implements the file search of ``search.py`` for remote stores, with few, concurrent requests."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from map_reduce.util.redaction import redact_address
 from map_reduce.util.scratch import temporary_path
 
 LOOKUP_THREADS = 16
-"""How many files or folders are looked up at the same time."""
+"""Maximum number of files or folders to look up concurrently."""
 
 
 def in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
-    """Return the results for all items, in their order, from calls that run at the same time."""
+    """Call ``function`` on all items in a thread pool, and return the results in order."""
     if len(items) < 2:
         return list(map(function, items))
     with ThreadPoolExecutor(LOOKUP_THREADS, "map-reduce-look-up") as threads:
@@ -32,7 +32,7 @@ def in_threads(function: Callable[[T], U], items: Sequence[T]) -> list[U]:
 
 
 class RemoteSearch(FileSearch[StoredFile]):
-    """A search below the address ``root``. Paths are addresses without queries and escapes."""
+    """Base class for searches below the URL ``root``. Paths are unescaped URLs without a query."""
 
     _map = staticmethod(in_threads)
 
@@ -43,7 +43,8 @@ class RemoteSearch(FileSearch[StoredFile]):
 
     @abstractmethod
     def _request_entries(self, path: Names, address: str) -> list[Entry[StoredFile]]:
-        """Like :meth:`_list`, but raises InputError for any folder."""
+        """Request a folder's entries. Unlike :meth:`_list`, raise InputError even for a
+        subfolder."""
 
     def _list(self, path: Names, folder: StoredFile) -> list[Entry[StoredFile]]:
         self._check_time()
@@ -91,7 +92,7 @@ class RemoteSearch(FileSearch[StoredFile]):
 
 
 class StoreSearch(RemoteSearch):
-    """A search in a store that lists its files, such as S3 or HDFS."""
+    """A search in a store that can list its files, such as S3 or HDFS."""
 
     def __init__(self, store: RemoteStore, *, is_folder: bool = False) -> None:
         address = store.address.rstrip("/") if is_folder else store.address
@@ -103,7 +104,8 @@ class StoreSearch(RemoteSearch):
             )
         self._server = address.removesuffix(store.path)
         self._has_keys = address.partition("://")[0] in storage_store.OBJECT_STORES
-        self._folders: set[Names] = set()  # all that were seen
+        # All folders that have appeared in listings so far.
+        self._folders: set[Names] = set()
         self._no_match = (
             "no file" if "**" in address else "no file; for files in subfolders, use **"
         )
@@ -125,7 +127,7 @@ class StoreSearch(RemoteSearch):
         folder = address[len(self._server) :]
         prefix = "" if path else self._pattern.prefix
         is_deep = prefix or "**" in self._pattern.next_parts(path)
-        # In a key, each slash counts.
+        # In an object key, every slash is significant, so trailing slashes must be kept.
         start = f"{folder if self._has_keys else folder.rstrip('/')}/".lstrip("/")
         entries = []
         for info in self._store.listing(
@@ -157,12 +159,15 @@ class StoreSearch(RemoteSearch):
                 raise
             return None
         paths = [info["name"].rstrip("/") for info in listing]
-        # A key can mark the folder itself.
+        # Skip the marker object that can represent the folder itself.
         return [path.rpartition("/")[2] for path in paths if path != folder] or None
 
 
 def split_at_wildcard(pattern: str, wildcards: str, start: int) -> tuple[str, list[str]]:
-    """Return the folder before the first wildcard from ``start`` on, and the parts after it."""
+    """Split a pattern into a literal folder and the remaining components.
+
+    The folder ends before the first wildcard at or after the index ``start``.
+    """
     places = (pattern.find(sign, start) for sign in wildcards)
     end = pattern.rindex("/", 0, min((at for at in places if at >= 0), default=len(pattern)))
     return pattern[:end], pattern[end + 1 :].split("/")

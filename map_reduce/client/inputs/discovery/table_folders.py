@@ -1,12 +1,12 @@
-"""Chooses the files of a table among those in a folder, on this machine or in a store.
+"""Selects a table's data files from a local or remote folder.
 
-Delta, Hudi and Iceberg keep files with changed and deleted rows beside the current ones, and only
-their logs say which are which. Folders and patterns that reach into such a table are refused,
-unless their files are certain to be current. Files that are named in full can be those of any
-version, so they are refused only if they are certain to mix versions.
+Delta, Hudi and Iceberg keep files with changed and deleted rows next to the current files, and only
+their logs distinguish the two. A folder or pattern that includes files of such a table is rejected
+unless the files are certain to be current. Explicitly named files can belong to any version, so
+they are rejected only if they are certain to mix versions.
 
-Anything else that a Delta log changes causes only a warning, because a count, or a sum of another
-column, is still right.
+Any other change that a Delta log makes causes only a warning, because a count, or the sum of
+another column, is still correct.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ def table_files(
     read_heads: Callable[[list[str]], Iterable[bytes | None]],
     warnings: list[str],
 ) -> list[str]:
-    """Return the files with a table's rows, among all files in its folder.
+    """Select the data files of a table from all files in its folder.
 
-    Like Spark and pyarrow, this skips names that begin with an underscore. Files without the
-    ending ``.parquet`` are recognised by their first bytes.
+    Like Spark and pyarrow, this skips names that start with an underscore. Files without the
+    ``.parquet`` extension are recognised by their first bytes.
 
     Args:
-        read_heads: returns the first bytes of each file, or None if it cannot be read. Such a file
-            is kept, so that the job reports its error.
-        warnings: gets a warning if other files are skipped.
+        read_heads: returns the first bytes of each file, or None if the file cannot be read. An
+            unreadable file is kept, so that the job reports the error.
+        warnings: a warning is appended to this list if other files are skipped.
 
     Raises:
-        InputMissingError: there are no such files.
+        InputMissingError: the folder has no data files.
     """
     start = len(folder.rstrip("/")) + 1
     visible = [
@@ -94,14 +94,15 @@ def refuse_versioned_tables(
     partitions: table_logs.Partitions,
     warnings: list[str],
 ) -> None:
-    """Check that no file can have old rows of a Delta, Hudi or Iceberg table.
+    """Check that no file can contain outdated rows of a Delta, Hudi or Iceberg table.
 
     Args:
-        paths: absolute paths, or addresses without queries.
-        warnings: gets one if the rows can differ from those of a Delta table in another way.
+        paths: absolute paths, or URLs without queries.
+        warnings: a warning is appended to this list if the rows can differ from a Delta table's
+            rows in any other way.
 
     Raises:
-        InputUnreadableError: a file can have such rows.
+        InputUnreadableError: a file may contain outdated rows.
     """
     parents = list_parents(paths)
     logs = [
@@ -132,11 +133,12 @@ def refuse_versioned_tables(
 
 
 def refuse_mixed_versions(files: set[str]) -> None:
-    """Check that local files, such as those of a pattern that a shell has expanded, are not from
-    different versions of a Delta or Hudi table. Their paths have no links.
+    """Check that local files do not come from different versions of a Delta or Hudi table.
+
+    This can happen if a shell has expanded a pattern. The paths must not contain symlinks.
 
     Raises:
-        InputUnreadableError: they are.
+        InputUnreadableError: the files come from different versions.
     """
     for root in list_parents(files):
         if os.path.isdir(f"{root}/_delta_log") and not _are_one_delta_version(root, files):
@@ -149,7 +151,7 @@ def refuse_mixed_versions(files: set[str]) -> None:
 
 
 def _are_one_delta_version(root: str, files: set[str]) -> bool:
-    """Whether the commits in the log allow a version of the table that has all of these files."""
+    """Return whether, according to the Delta log, one table version can contain all these files."""
     seen: set[str] = set()
     absent: set[str] = set()
     has_version = True
@@ -175,7 +177,7 @@ def _are_one_delta_version(root: str, files: set[str]) -> bool:
 
 
 def list_parents(paths: Iterable[str]) -> list[str]:
-    """Return all folders above these files, up to the root or the host, in order."""
+    """Return all ancestor folders of these files, up to the root or the host, in sorted order."""
     parents = set()
     for path in paths:
         while "/" in path and (path := path.rpartition("/")[0]) not in parents:

@@ -1,7 +1,7 @@
 """Checks whether files of a Delta or Hudi table contain only current rows.
 
-The answer is False whenever the table's log leaves a doubt. Nothing else in a log is applied to the
-rows: that is left to the table's own library.
+The checks return False whenever the table's log is inconclusive. Nothing else in a log is applied
+to the rows; that requires the table format's own library.
 """
 
 from __future__ import annotations
@@ -20,26 +20,28 @@ from map_reduce.util.nested import MISSING
 from map_reduce.util.redaction import WEB_SCHEMES, redact_argument
 
 ListFolders = Callable[[list[str]], Iterable[Sequence[str] | None]]
-"""Returns the names in each folder, or None if there is no such folder."""
+"""A function that returns the names in each folder, or None for a folder that does not exist."""
 
 ReadFiles = Callable[[list[str]], Iterable[bytes]]
-"""Returns the contents of each file. Raises InputError or OSError."""
+"""A function that returns the contents of each file. It can raise InputError or OSError."""
 
 Partitions = Sequence[tuple[str, str]] | None
-"""The names and types in the user's ``partitions=``."""
+"""The column names and types from the user's ``partitions=`` argument."""
 
 DELTA_ADVICE = "Install deltalake, and write server.read(DeltaTable(path).scan())"
 
-HUDI_FILE = re.compile(r"(.+)_[\d-]+_(\d+)\.parquet")  # file group, writer, time
-_HUDI_STEP = re.compile(r"(\d+)(?:_\d+)?\.(.+)")  # start, end, action and state
+# Captures the file group and the commit time, which are separated by the writer's token.
+HUDI_FILE = re.compile(r"(.+)_[\d-]+_(\d+)\.parquet")
+# Captures the start time, and the action with its state. The optional end time is skipped.
+_HUDI_STEP = re.compile(r"(\d+)(?:_\d+)?\.(.+)")
 _DELTA_COMMIT = re.compile(r"(\d+)\.json")
 _DELTA_CHECKPOINT = re.compile(r"(\d+)\.checkpoint(?:\.\d+\.\d+)?\.parquet")
 
 _CHECKED_FEATURES = {"columnMapping", "deletionVectors", "timestampNtz", "vacuumProtocolCheck"}
-"""Reader features of Delta that change no row, or whose use is checked separately."""
+"""Delta reader features that do not change any rows, or whose use is checked separately."""
 
 _FOLDER_TYPES = {"string": str, "long": int, "integer": int, "short": int, "byte": int}
-"""The types of Delta that the names of folders can give."""
+"""The Delta column types that can be read from partition folder names, with their Python types."""
 
 
 def are_current_in_delta(
@@ -50,30 +52,36 @@ def are_current_in_delta(
     partitions: Partitions,
     warn: Callable[[str], None],
 ) -> bool:
-    """Whether the latest version of the table has all of these files, with all of their rows.
+    """Return whether the latest version of a Delta table contains all these files and all their
+    rows.
 
     Args:
-        log: the names in the folder ``_delta_log``.
-        warn: is called if the log changes the rows of these files.
+        log: the file names in the ``_delta_log`` folder.
+        warn: called with a message if the log changes the rows of these files.
     """
-    if "_commits" in log or "_staged_commits" in log:  # a catalog can have later commits
+    # If a catalog manages the commits, it can have later ones than the log.
+    if "_commits" in log or "_staged_commits" in log:
         return False
     commits = {int(match[1]): match[0] for match in map(_DELTA_COMMIT.fullmatch, log) if match}
     parts = [(int(match[1]), match[0]) for match in map(_DELTA_CHECKPOINT.fullmatch, log) if match]
     start = max((version for version, _ in parts), default=-1)
     later = sorted(version for version in commits if version > start)
-    if later and later[-1] - later[0] >= len(later):  # a commit is missing
+    # A gap in the version numbers means that a commit is missing.
+    if later and later[-1] - later[0] >= len(later):
         return False
-    if later and later[0] > start + 1:  # the checkpoint is outdated
+    # Ignore the checkpoint if it is older than the remaining commits, with a gap in between.
+    if later and later[0] > start + 1:
         parts = []
     names = [name for version, name in parts if version == start] + [commits[v] for v in later]
-    current: dict[str, bool] = {}  # whether the file has all of its rows
+    # Maps each current file to whether all of its rows are still part of the table.
+    current: dict[str, bool] = {}
     metadata = []
     ignored = set()
     try:
         for name, data in zip(names, read([f"{root}/_delta_log/{n}" for n in names]), strict=True):
             actions = parse_delta_actions(name, data)
-            for file in actions["remove"]:  # first, because a commit can add the file again
+            # Apply the removals first, because the same commit can add a file again.
+            for file in actions["remove"]:
                 current.pop(unquote(file["path"]), None)
             for file in actions["add"]:
                 current[unquote(file["path"])] = not file.get("deletionVector")
@@ -85,7 +93,8 @@ def are_current_in_delta(
     except (OSError, ValueError, KeyError, ImportError):
         return False
     paths = (file[len(root) + 1 :] for file in files)
-    if root.lower().startswith(WEB_SCHEMES):  # the folder of a pattern can have escapes
+    # The folder part of a web pattern can contain percent escapes.
+    if root.lower().startswith(WEB_SCHEMES):
         paths = (path if path in current else unquote(path) for path in paths)
     states = set(map(current.get, paths))
     if False in states:
@@ -95,16 +104,17 @@ def are_current_in_delta(
             f"{redact_argument(root)!r} is a Delta table, but its files are read as plain Parquet, "
             f"which ignores {', '.join(sorted(ignored))}. {DELTA_ADVICE}"
         )
-    # A clone has files elsewhere.
+    # An absolute path in the log means that the table is a clone, with files in other folders.
     return all(states) and not any(re.match(r"/|\w+:/", path) for path in current)
 
 
 def parse_delta_actions(name: str, data: bytes) -> dict[str, list[Any]]:
-    """Return the actions of a commit or checkpoint by their kinds."""
+    """Return the actions in a Delta commit or checkpoint file, grouped by kind."""
     if name.endswith(".json"):
         actions = [json.loads(line) for line in data.splitlines() if line.strip()]
     else:
-        import pyarrow  # late: an optional package
+        # Imported lazily, because pyarrow is optional.
+        import pyarrow
         from pyarrow import parquet
 
         checkpoint = parquet.ParquetFile(pyarrow.BufferReader(data))
@@ -119,7 +129,8 @@ def parse_delta_actions(name: str, data: bytes) -> dict[str, list[Any]]:
 def _list_ignored_metadata(
     versions: list[Any], files: Sequence[str], partitions: Partitions
 ) -> Iterator[str]:
-    """Yield the ways in which the columns that are read can differ from those of the table."""
+    """Yield descriptions of how the columns in the files can differ from the Delta table's
+    columns."""
     metadata = versions[-1]
     if len({version.get("schemaString") for version in versions}) > 1:
         yield "changes of the schema"
@@ -141,10 +152,11 @@ def _list_ignored_metadata(
 def are_current_in_hudi(
     root: str, files: Sequence[str], log: Sequence[str], list_folders: ListFolders
 ) -> bool:
-    """Whether each file is committed, is the only version of its group, and has no log files.
+    """Return whether each Hudi file is committed, is its group's only version, and has no log
+    files.
 
     Args:
-        log: the names in the folder ``.hoodie``.
+        log: the file names in the ``.hoodie`` folder.
     """
     timeline: Sequence[str] | None = log
     if "timeline" in log:
@@ -152,7 +164,8 @@ def are_current_in_hudi(
     if timeline is None:
         return False
     steps = [(match[1], match[2]) for match in map(_HUDI_STEP.fullmatch, timeline) if match]
-    if any(action == "replacecommit" for _, action in steps):  # whole groups were replaced
+    # A "replacecommit" replaces entire file groups.
+    if any(action == "replacecommit" for _, action in steps):
         return False
     finished = {time for time, action in steps if not action.endswith(("requested", "inflight"))}
     unfinished = {time for time, _ in steps} - finished

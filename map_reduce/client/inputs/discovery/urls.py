@@ -1,6 +1,6 @@
-"""Finds the files that an address names in a remote store.
+"""Finds the remote files that a URL refers to.
 
-An address can name one file, the matches of a pattern, or a folder with a table or a save.
+A URL can be a single file, a pattern, or a folder that contains a table or the output of ``save``.
 """
 
 from __future__ import annotations
@@ -24,11 +24,15 @@ from map_reduce.util.redaction import redact_address
 from map_reduce.util.user_warnings import are_warnings_shown
 
 _SCHEMES_WITHOUT_LOGS = ("http:", "https:", "hf:")
-"""There, the beginning of a file's address need not be a folder that can be listed."""
+"""Schemes that are not searched for Delta logs, since a URL's parent may not be a listable folder.
+"""
 
 
 class FoundFiles(NamedTuple):
-    """The files of an address. ``is_listed``: it is a pattern or a folder, not a file's name."""
+    """The files that a URL expands to.
+
+    ``is_listed`` is true if the URL is a pattern or a folder, and false if it names a single file.
+    """
 
     files: list[StoredFile]
     is_listed: bool = False
@@ -38,7 +42,10 @@ class FoundFiles(NamedTuple):
 def find_all_files(
     addresses: Sequence[str], storage: Storage, table: Rows | None = None
 ) -> dict[str, FoundFiles]:
-    """Call :func:`find_files` for several addresses at once. The error of a file is returned."""
+    """Call :func:`find_files` for several URLs concurrently.
+
+    An InputError is stored in the result instead of being raised, except for a HalfSavedError.
+    """
 
     def find_or_error(address: str) -> FoundFiles:
         try:
@@ -56,20 +63,21 @@ def find_all_files(
         )
         for (scheme, *_), (*files,) in groupby(named, lambda address: address.split("/")[:3]):
             if scheme.lower() not in _SCHEMES_WITHOUT_LOGS:
-                with suppress(InputError):  # the files can be readable although their log is not
+                # The files can be readable even if their Delta log is not.
+                with suppress(InputError):
                     search = StoreSearch(open_store(files[0], storage), is_folder=True)
                     search.warn_of_delta_logs(files, table)
     return found
 
 
 def find_files(address: str, storage: Storage, table: Rows | None = None) -> FoundFiles:
-    """Return the file at an address, or the files of that pattern or saved folder, in order.
+    """Return the file at a URL, or the files of a remote pattern or saved folder in order.
 
     Args:
-        table: how the files are read, if they are tables. The address can then be their folder.
+        table: the read options, if the files are tables. In that case the URL can be their folder.
 
     Raises:
-        InputMissingError: there is no such file, or no match.
+        InputMissingError: the file does not exist, or the pattern matches nothing.
         InputUnreadableError: the store cannot be read or listed.
     """
     store = open_store(address, storage)

@@ -1,4 +1,4 @@
-"""Reads the links of a web page that lists a folder. This module sends no requests."""
+"""Extracts the links from an HTML directory listing. This module sends no requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class PageLinks(NamedTuple):
 
     entries: list[str]
     pages: list[str]
-    """Further pages of the same listing."""
+    """Links to further pages of the same directory listing."""
 
 
 class _Link(NamedTuple):
@@ -38,7 +38,8 @@ class _LinkParser(HTMLParser):
         super().__init__()
         self.base = ""
         self.links: list[_Link] = []
-        self._text: list[str] | None = None  # of the open link
+        # Collects the text of the current <a> element, or is None outside of one.
+        self._text: list[str] | None = None
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         attributes = dict(attrs)
@@ -62,7 +63,7 @@ class _LinkParser(HTMLParser):
 
 
 def parse_links(page: str, address: str) -> PageLinks:
-    """Return the links in the HTML of a page at this address."""
+    """Return the links in an HTML page, resolved against the page's URL."""
     parser = _LinkParser()
     parser.feed(page)
     parser.close()
@@ -74,12 +75,14 @@ def parse_links(page: str, address: str) -> PageLinks:
         if not re.match("(?i)https?://", target):
             if _OTHER_SCHEME.match(target):
                 continue
-            if re.match("[^/?#]*:", target):  # a name with a colon
+            # Keep a file name that contains a colon from being parsed as a URL scheme.
+            if re.match("[^/?#]*:", target):
                 target = f"./{target}"
         try:
             url = urlsplit(urljoin(base, target))._replace(fragment="")
             is_page = _is_page(link, url, here)
-        except ValueError:  # no valid address, so it is no file in this folder
+        except ValueError:
+            # An invalid URL cannot refer to a file in this folder.
             continue
         (links.pages if is_page else links.entries).append(url.geturl())
     return links
@@ -103,7 +106,7 @@ def _is_page(link: _Link, url: SplitResult, here: SplitResult) -> bool:
 
 
 def path_below(folder: str, link: str) -> tuple[str, ...] | None:
-    """Return the unescaped names that lead from a folder to a link; None if it is elsewhere."""
+    """Return a link's unescaped path components relative to a folder, or None if it is outside."""
     top = urlsplit(folder)
     url = urlsplit(link)
     start = _names(top)

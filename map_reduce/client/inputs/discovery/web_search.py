@@ -1,4 +1,4 @@
-"""Finds the matches of a pattern on a web server, along the links of its pages."""
+"""Finds the matches of a pattern on a web server by following the links in its listings."""
 
 from __future__ import annotations
 
@@ -22,15 +22,20 @@ from map_reduce.readers.storage.web_store import WebPage, WebStore
 from map_reduce.util.redaction import redact_address
 
 DEPTH_MAX = 32
-"""The deepest folder of a web server, whose links can form a circle."""
+"""Maximum folder depth on a web server. The limit is needed because links can form a cycle."""
 
 EMPTY_PAGES_MAX = 10
-"""A listing ends after this many pages without a new link. Some servers always offer a next one."""
+"""Maximum number of consecutive pages without a new link, after which a listing is complete.
+
+Some servers always link to a next page.
+"""
 
 
 class WebSearch(RemoteSearch):
-    """A search along the links of a web server's pages. A query of the pattern, such as a token,
-    is added to each link that has none."""
+    """A search that follows the links in a web server's directory listings.
+
+    If the pattern has a query string, such as an access token, it is added to the links.
+    """
 
     _no_match = "no file; patterns work only on servers that list their files"
 
@@ -38,7 +43,9 @@ class WebSearch(RemoteSearch):
         location, mark, query = store.address.partition("?")
         root, parts = split_at_wildcard(location, "*[", location.find("/", len("https://")))
         super().__init__(store, store.address, root, [*map(unquote, parts)])
-        self._unlisted.clear()  # servers report a missing file with all kinds of errors
+        # Do not probe for manifests, because web servers report a missing file with all kinds of
+        # errors.
+        self._unlisted.clear()
         self._address = root
         self._web = store
         self._query = mark + query
@@ -68,7 +75,8 @@ class WebSearch(RemoteSearch):
 
     @staticmethod
     def _is_folder(file: StoredFile) -> bool:
-        """Whether the server has redirected to the same name with a slash."""
+        """Return whether the server redirected the file's URL to the same name with a trailing
+        slash."""
         is_same = bool(file.redirect) and path_below(file.address, file.redirect) == ()
         return is_same and file.redirect.partition("?")[0].endswith("/")
 
@@ -97,13 +105,16 @@ class WebSearch(RemoteSearch):
         ]
         if any(is_folder for _, is_folder in by_path):
             return entries
-        return in_threads(self._classify, entries)  # some servers write no slash after folders
+        # Some servers omit the trailing slash in links to folders, so the entries have to be
+        # probed.
+        return in_threads(self._classify, entries)
 
     def _links(self, address: str) -> tuple[str, list[str]]:
-        """Return the address of a listing after redirects, and the links on all of its pages."""
+        """Return the URL of a listing after redirects, and the links on all of its pages."""
         try:
             start = self._web.page(address)
-        except InputMissingError:  # some servers know a folder only without the slash
+        except InputMissingError:
+            # Some servers only find a folder if its URL has no trailing slash.
             location, mark, query = address.partition("?")
             start = self._web.page(location.rstrip("/") + mark + query, base=address)
         moved_to = start.address
@@ -131,7 +142,8 @@ class WebSearch(RemoteSearch):
     def _parse(self, page: WebPage) -> PageLinks:
         try:
             links = parse_links(page.html, page.address)
-        except (ValueError, AssertionError) as error:  # Python's parser raises the second
+        except (ValueError, AssertionError) as error:
+            # Python's HTML parser raises AssertionError for some malformed pages.
             raise store_errors.read_error(page.address, error, self._store.storage, 1) from None
         if page.next_page:
             links.pages.append(page.next_page)
@@ -146,7 +158,7 @@ class WebSearch(RemoteSearch):
         return f"{link}{'&' if '?' in link else '?'}{self._query[1:]}"
 
     def _choose_link(self, links: list[str], *, is_folder: bool) -> StoredFile:
-        """Choose one of the links to a name, if possible one without a query."""
+        """Choose one of several links to the same name, preferring a link without a query."""
         link = min(links, key=lambda link: "?" in link)
         file = StoredFile(self._authorise(link), None, 0)
         if is_folder or "?" not in link or len({other.partition("?")[2] for other in links}) == 1:
@@ -167,13 +179,15 @@ class WebSearch(RemoteSearch):
         return path, link, self._is_folder(file)
 
     def _warn_of_link(self, folder: Names, link: str) -> None:
-        """Warn of a link to another folder or server, if its name looks like that of a match."""
+        """Warn about a skipped link to another folder or server, if its name matches the
+        pattern."""
         name = unquote(link.partition("?")[0].rpartition("/")[2])
         wanted = self._pattern.file_name
         is_alike = wanted != "*" and fnmatchcase(name, wanted)
         if is_alike and self._pattern.matches((*folder, name)):
             if path_below(self._address, link) and "**" in self._pattern.next_parts(()):
-                return  # the search reaches it in its own folder
+                # The search will find the file when it lists the file's own folder.
+                return
             self.warnings.append(
                 f"links that lead out of {redact_address(self._address)!r} are skipped, such as "
                 f"{redact_address(link)!r}; to read them, pass their addresses"
@@ -185,6 +199,7 @@ class WebSearch(RemoteSearch):
     def _list_names(self, folder: str) -> list[str] | None:
         try:
             links = self._parse(self._web.try_page(f"{folder}/{self._query}")).entries
-        except InputError:  # a page that cannot be parsed is no listing
+        except InputError:
+            # A page that cannot be parsed is not a directory listing.
             return None
         return [path[0] for link in links if (path := path_below(folder, link))] or None

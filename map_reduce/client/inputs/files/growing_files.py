@@ -1,4 +1,4 @@
-"""Fixes the length of a file that another program may still be writing."""
+"""Determines how much to read of a file that another program may still be writing."""
 
 from __future__ import annotations
 
@@ -33,19 +33,23 @@ from map_reduce.system.files import (
 log = logging.getLogger("map_reduce.client.inputs.files.growing")
 
 REMEMBERED_BYTES_MIN = 16 << 20
-"""The encoding of a file is guessed only once if it is too large to be rewritten unnoticed, within
-one tick of the file system's clock."""
+"""Minimum file size for caching the guessed encoding.
+
+A smaller file could be rewritten unnoticed, within one tick of the file system's clock.
+"""
 
 QUIET_S = 0.25
-"""If writers cannot be seen, a last line without an end counts once it is this old. Many new files
-cost only one such wait, because they age together."""
+"""Time after which an unterminated last line counts as complete, if writers cannot be detected.
+
+Many new files cause only one such wait, because they all age at the same time.
+"""
 
 RECENT_S = 60.0
-"""Until a last line is this old, the log says that it can be incomplete."""
+"""A file that is newer than this and has an unterminated last line causes a log message."""
 
 
 def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileText, FileStamp]:
-    """Return all of a file, as it is now, as one split, and its stamp."""
+    """Return a single split that covers the file's current contents, and the file's stamp."""
     try:
         status = os.fstat(file.fileno())
         size = status.st_size
@@ -72,9 +76,13 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
 
 
 def _guess_encoding(stamp: FileStamp, changed_ns: int) -> str:
-    """Look beyond the first bytes, which are all that a reader sees before it begins. Returns ""
-    for the usual encoding. ``changed_ns`` only tells the versions of a file apart."""
-    from map_reduce.readers.text import cp1252  # late: only for CSV
+    """Return the name of the cp1252 encoding if the file seems to use it, or "" for the default.
+
+    Unlike a reader, this inspects more than the first bytes. ``changed_ns`` is only part of the
+    ``lru_cache`` key, where it distinguishes versions of the file.
+    """
+    # Imported lazily, because only CSV needs it.
+    from map_reduce.readers.text import cp1252
 
     with open_file(stamp.path) as file:
         first = file.read_at(0, DETECTION_BYTES)
@@ -89,11 +97,11 @@ _recall_encoding = lru_cache(maxsize=64)(_guess_encoding)
 def _last_complete_line(
     path: str, file: OpenFile, format: TextFormat, size: int, new_size: int
 ) -> int:
-    """Return the end of the last complete line of a file that had ``size`` bytes and now has
-    ``new_size``.
+    """Return the offset after the last complete line of a file that may be growing.
 
-    If no other program writes to it, its last line is complete as it is. Others write a few
-    kilobytes at a time, and so end in the middle of a line.
+    The file had ``size`` bytes and now has ``new_size``. If no other program is writing to it, its
+    last line is complete as it is. Otherwise the file can end in the middle of a line, because
+    programs write a few kilobytes at a time.
     """
     kind = get_record_kind(format)
     is_written = new_size == size and has_other_writer(file.fileno())
@@ -117,7 +125,7 @@ def _last_complete_line(
 
 
 def _await_quiet(path: str, status: os.stat_result) -> None:
-    """Give a writer the time to show itself, on a system that cannot tell whether there is one."""
+    """Wait briefly to see whether a new file still grows, on systems that cannot detect writers."""
     age_s = time.time() - status.st_mtime
     if abs(age_s) < QUIET_S:
         time.sleep(QUIET_S - max(0.0, age_s))

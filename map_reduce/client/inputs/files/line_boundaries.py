@@ -1,16 +1,17 @@
-"""Finds where to cut a file of lines, and the line numbers at these places.
+"""Finds the split boundaries of a text file, and the line number at each boundary.
 
-First the cuts are found: for each share of the file, the first line end after its beginning.
-This reads little. Then each part but the last is counted by itself (``readers/line_counts.py``),
-which nodes can do. The counts, in order, give the number of each cut's line, and prove whether it
-is inside a quoted field. A cut inside a record moves to the end of that record::
+First, each boundary is placed at the first line end after its target offset, which requires little
+reading. Then the lines of each part except the last are counted independently
+(``readers/line_counts.py``), which can be done on the nodes. Accumulating the counts gives the line
+number at each boundary, and shows whether the boundary is inside a quoted field. A boundary inside
+a record is moved to the end of that record::
 
-    file      ├────────╮──────"───╮──"╮─────╮──────────┤
-    cuts      0        a          b         c             (behind a line end each)
-    counts      3 lines   4 lines   2 lines
-    is open   no       no         yes       no
-    splits    0        a              b'    c
-    lines     0        3              8     9
+    file        ├────────╮──────"───╮──"╮─────╮──────────┤
+    boundaries  0        a          b         c             (each after a line end)
+    counts        3 lines   4 lines   2 lines
+    in quotes   no       no         yes       no
+    splits      0        a              b'    c
+    lines       0        3              8     9
 """
 
 from __future__ import annotations
@@ -33,16 +34,16 @@ if TYPE_CHECKING:
 def record_starts(
     parts: Sequence[FileText], known: Mapping[FileText, LineCount]
 ) -> list[tuple[int, int]]:
-    """Return the (byte, line number) of the first record from the start of each part on.
+    """Return the (offset, line number) of the first record at or after the start of each part.
 
-    There are fewer starts if records are longer than parts.
+    The result has fewer entries than ``parts`` if a record is longer than a part.
 
     Args:
-        parts: all of a file, cut at line ends.
-        known: counts of parts. The others are counted here.
+        parts: consecutive parts that cover the entire file, and that are split at line ends.
+        known: the line counts that are already available. The other parts are counted here.
 
     Raises:
-        InputError, OSError: the file cannot be read, or has become shorter.
+        InputError, OSError: the file cannot be read, or has been truncated.
     """
     first = parts[0]
     size = parts[-1].end
@@ -59,7 +60,8 @@ def record_starts(
             line = line + count.lines
             is_open = count.ends_open[is_open]
             if part.end <= starts[-1][0]:
-                continue  # the previous cut has already moved past it
+                # The previous boundary has already been moved past the end of this part.
+                continue
             lines = _read_lines(file, part.path, part.end, size, ends)
             size_bytes, skipped = kind.skip(lines, first.format, is_open)
             if part.end + size_bytes >= size:
@@ -71,7 +73,7 @@ def record_starts(
 def _read_lines(
     file: OpenFile | RemoteFile, path: str, start: int, end: int, ends: LineEnds
 ) -> Iterator[bytes]:
-    """Yield lines with their ends; the first begins at ``start``."""
+    """Yield the lines between the offsets ``start`` and ``end``, including their line endings."""
     rest: list[bytes] = []
     for _, data in read_range(file, path, start, end, len(ends.mark)):
         for line in ends.lines(data):
@@ -91,13 +93,13 @@ def line_cuts(
     ends: LineEnds,
     start: int = 0,
 ) -> list[int]:
-    """Return the bytes at which the parts start; reads little of the file.
+    """Return the offsets that divide a file into parts at line ends. Reads little of the file.
 
     Args:
-        file: its read position is not used.
-        size: its length in bytes, at least 1.
+        file: the open file. Its current read position is not used.
+        size: the file's length in bytes, which must be at least 1.
         shares: the relative sizes of the parts.
-        start: where the first line starts.
+        start: the offset of the first line.
 
     Raises:
         InputChangedError: the file is shorter than ``size``.
@@ -108,7 +110,8 @@ def line_cuts(
     for offset in offsets:
         target = offset * size // total
         if len(cuts) > 1 and target <= cuts[-1]:
-            continue  # a long line has all of this share
+            # A long line spans this entire part.
+            continue
         end = _end_of_line(file, path, max(cuts[-1], target - 1), size, ends)
         if end >= size:
             break
@@ -119,7 +122,7 @@ def line_cuts(
 def _end_of_line(
     file: OpenFile | RemoteFile, path: str, position: int, size: int, ends: LineEnds
 ) -> int:
-    """Return the end of the line that contains the byte at ``position``."""
+    """Return the offset after the line that contains the byte at ``position``."""
     position -= position % len(ends.mark)
     for start, data in read_range(file, path, position, size, len(ends.mark)):
         offset = ends.first(data)

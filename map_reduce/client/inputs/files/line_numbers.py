@@ -1,4 +1,4 @@
-"""Decides whether a job needs the numbers of its input lines."""
+"""Decides whether a job needs the line numbers of its input."""
 
 from __future__ import annotations
 
@@ -12,29 +12,32 @@ _INTROSPECTING = {"locals", "vars", "dir", "eval", "exec", "_getframe", "current
 
 
 _ORIGIN = b"\x06origin"
-"""That name as pickle and marshal write it, after its length; not as a part of any text."""
+"""The name ``origin`` with the length prefix that pickle and marshal write.
+
+The prefix avoids matches inside longer strings.
+"""
 
 
 def asks_for_origins(job: Job, pickled: bytes) -> bool:
-    """Whether a job lists its bad records, or its pickled functions name ``origin``."""
+    """Return whether a job reports skipped records, or its pickled functions mention ``origin``."""
     return job.options.skip is not None or _ORIGIN in pickled
 
 
 def needs_line_numbers(job: Job, pickled: bytes) -> bool:
-    """Whether the numbers of lines matter to a job. To count them, a large file is read twice.
+    """Return whether a job needs line numbers. Computing them means reading a large file twice.
 
-    They do if its map function uses its first argument, as far as its code tells, if the script's
-    functions name ``origin``, and if bad records are listed. If other code asks for the origin, the
-    worker counts the lines then.
+    Line numbers are needed if the map function's code may use its first argument, if the script's
+    functions mention ``origin``, or if skipped records are reported. If any other code requests the
+    origin, the worker counts the lines on demand.
 
     Args:
-        pickled: the job's functions, with everything that they use.
+        pickled: the job's pickled functions, including everything that they use.
     """
     return asks_for_origins(job, pickled) or uses_key(job.map)
 
 
 def uses_key(function: object) -> bool:
-    """Whether a map function can depend on its first argument, as far as its code tells."""
+    """Return whether a map function may use its first argument, judging by its bytecode."""
     key_index = 0
     if isinstance(function, MethodType):
         function = function.__func__

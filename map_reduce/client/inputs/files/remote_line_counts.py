@@ -1,8 +1,9 @@
-"""Has the nodes count the lines of large files, so that the script need not read them.
+"""Counts the lines of large files on the nodes, so that the script does not have to read them.
 
-Each node gets some parts at a time, as a check (``checks/function_check.py``). The parts of a node
-that fails go to the others. If none is left, the script counts the rest, and meets a damaged file's
-error itself. So the splits never depend on who has counted.
+Each node receives a batch of parts at a time, in the form of a check
+(``checks/function_check.py``). If a node fails, its parts are reassigned to the others. If all
+nodes fail, the script counts the remaining parts, and so encounters the error of a corrupt file
+itself. The splits therefore never depend on which process did the counting.
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("map_reduce.client.inputs.files.node_counts")
 
 SCRIPT_BYTES_MAX = 32 << 20
-"""The script counts this much sooner than a node answers."""
+"""Maximum amount of data that the script counts itself, which is faster than asking a node."""
 
 WAIT_S_MIN, BYTES_PER_S_MIN = 60.0, 1 << 20
-"""A node has this time for its parts, and more for their bytes."""
+"""Timeout for counting a batch: a base time, plus the time to read the batch at this rate."""
 
 
 def count_on_nodes(
     check: FunctionCheck, readers: Sequence[Member], parts: Sequence[FileText]
 ) -> dict[FileText, LineCount]:
-    """Return the counts of those parts that the ``readers`` have counted."""
+    """Count lines on the ``readers``, and return the counts of the parts that succeeded."""
     if _add_sizes(parts) <= SCRIPT_BYTES_MAX or not (free := deque(check.list_lanes(readers))):
         return {}
     size = min(COUNTED_PARTS_MAX, -(-len(parts) // len(free)))
@@ -67,6 +68,6 @@ def _add_sizes(parts: Sequence[FileText]) -> int:
 
 
 def _without_columns(part: FileText) -> FileText:
-    """Leave out the names of a table's columns, which can be too many for a message."""
+    """Return the part without its table's column names, which may be too large for a message."""
     rows = replace(part.format.rows, columns=(), header=(), cells=None)
     return replace(part, format=replace(part.format, rows=rows))

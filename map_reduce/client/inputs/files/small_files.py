@@ -1,19 +1,20 @@
-"""Lets small files share splits.
+"""Groups small files into shared splits.
 
-A split costs a task: half a millisecond, an entry in the job's ledger, and a map output that
-repeats its keys. So if there are more files than a job needs splits, neighbouring files share
-one, in order:
+Each split costs a task, which means half a millisecond, an entry in the job's ledger, and a map
+output that repeats its keys. So if a job has more files than it needs splits, consecutive files are
+grouped, with these goals:
 
-- **Not too few.** A job has as many splits as for one large file of the same total size, and at
-  least as many as its slots can use: each of sixteen one-line files may need an hour of work. If
-  there are fewer files than that, each is a split.
-- **Not too large.** Files that share a split are together no longer than a file that is not cut.
-- **Even.** Of all ways to get this number of splits, take one whose longest split is shortest.
-- **Whole batches.** If each file is a record for ``map_batches``, a split with more files than the
-  batch size has a multiple of it. There are then fewer splits, but one for each slot.
+- **Not too few.** A job gets as many splits as it would for one large file of the same total size,
+  and at least as many as its slots can use, since each of sixteen one-line files may take an hour.
+  If there are fewer files than that, each file is its own split.
+- **Not too large.** A group is no larger than the largest file that would remain unsplit.
+- **Balanced.** Among all groupings with this number of splits, the largest split is minimised.
+- **Whole batches.** If each file is one record for ``map_batches``, a split with more files than
+  the batch size contains a multiple of it. This gives fewer splits, but at least one per slot.
 
-For a given size limit, filling one split after another gives the fewest splits (``_fill``), and
-a larger limit gives fewer. So bisection finds both limits.
+For a given size limit, filling the splits greedily gives the fewest splits (``_fill``), and raising
+the limit never gives more. So binary search finds both the limit that gives enough splits and the
+limit that balances them.
 """
 
 from __future__ import annotations
@@ -23,8 +24,11 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 FILES_PER_SPLIT_MAX = 500
-"""A message to a node names them all, and with the longest possible paths these take half of it.
-Reading this many takes 5 to 10 ms, so a task's half millisecond no longer matters."""
+"""Maximum number of files in one split.
+
+A message to a node lists all of them, and with the longest possible paths they fill half of it.
+Reading this many files takes 5 to 10 ms, so a task's overhead of 0.5 ms no longer matters.
+"""
 
 
 def group_small_files(
@@ -34,14 +38,13 @@ def group_small_files(
     splits_min: int,
     multiple: int = 1,
 ) -> list[range]:
-    """Return ranges of neighbours that share a split: all of ``sizes``, in order.
+    """Partition the indices of ``sizes`` into consecutive ranges, one for each split.
 
     Args:
-        sizes: bytes of each file, or of each part of a file.
-        run_ends: for each file, the end of the range of neighbours that are allowed to share a
-            split.
-        bytes_max: largest size of a split of several files.
-        splits_min: the fewest splits, if there are enough sizes.
+        sizes: the size in bytes of each file, or of each part of a file.
+        run_ends: for each file, the end index of the run of files with which it may share a split.
+        bytes_max: the maximum size of a split that contains several files.
+        splits_min: the minimum number of splits, provided that there are enough files.
         multiple: the number of files that fill a batch.
     """
     if len(sizes) <= splits_min:
@@ -60,7 +63,8 @@ def group_small_files(
 def _fill(
     ends: Sequence[int], run_ends: Sequence[int], bytes_max: int, multiple: int
 ) -> list[range]:
-    """Return the fewest ranges of at most ``bytes_max``; a larger file has a range of its own."""
+    """Greedily group files into ranges of at most ``bytes_max``. A larger file gets its own
+    range."""
     groups = []
     index = 0
     while index < len(run_ends):

@@ -1,15 +1,15 @@
-"""Cuts text files into splits at line ends, with exact line numbers.
+"""Divides text files into splits at line ends, with exact line numbers.
 
-A file can be cut without decoding it if the bytes of its line ends never mean anything else
+A file can be split without decoding it if the bytes of its line endings never have another meaning
 (``readers/text/lines.py``). Otherwise, or if the file is compressed, a node that opens the file
-itself gets all of it as one split. For nodes that cannot open it, the text is uncompressed, and
-re-encoded in UTF-8 if it could not be cut. Many small files can share a split if nodes open them
-themselves.
+itself gets the entire file as one split, unless ``_split_by_scanning`` applies. For nodes that
+cannot open the file, the text is decompressed, and re-encoded as UTF-8 if it could not be split.
+Many small files can share a split if the nodes open them directly.
 
-To cut a file into several splits, its lines have to be counted, unless it is plain text whose line
-numbers nobody needs. This pass takes a tenth to a quarter of a second per gigabyte and processor,
-and the nodes make it for large inputs (``remote_line_counts.py``). A file that is one split needs
-none.
+Dividing a file into several splits requires counting its lines, unless it is plain text whose line
+numbers are not needed. Counting takes 0.1 to 0.25 seconds per gigabyte and processor, and is done
+on the nodes for large inputs (``remote_line_counts.py``). A file with only one split is not
+counted.
 """
 
 from __future__ import annotations
@@ -48,24 +48,30 @@ if TYPE_CHECKING:
 
 
 SPLITS_PER_SLOT = 4
-"""Splits of the usual size for each slot, if the two limits below allow that size."""
+"""Target number of splits per slot, subject to ``SPLIT_BYTES_MIN`` and ``SPLIT_BYTES_MAX``."""
 
 
 SPLIT_BYTES_MIN = 1 << 20
 
 
 SPLIT_BYTES_MAX = 64 << 20
-"""Unless the job would then have too many splits (``split_bytes_for``)."""
+"""Maximum split size, unless the job would then have too many splits (``split_bytes_for``)."""
 
 
 REMOTE_SPLIT_BYTES_MIN = 8 << 20
-"""For a file at an address. Counting its lines means fetching it twice, so only larger files are
-cut, and only if there are few files."""
+"""Minimum split size for a remote file.
+
+Counting a remote file's lines means downloading it twice, so only large files are split, and only
+if the input has few files.
+"""
 
 
 SCANNED_PARTS_MAX = 8
-"""For a compressed file or an array: the process that reads the last part has to read all of it.
-Cache keys depend on these cuts. Idle slots divide long parts further while the job runs."""
+"""Maximum number of splits for a compressed file or a JSON array.
+
+The process that reads the last split has to scan the entire file. Cache keys depend on these
+boundaries. Idle slots subdivide long splits while the job runs.
+"""
 
 
 FAST_COMPRESSIONS = ("gzip", "zstd", "lz4")
@@ -81,23 +87,24 @@ BLOCK_BYTES_MAX = 16 << 20
 
 
 WHOLE_BYTES_MAX = 1 << 20
-"""A larger file that is a single record is not used in a sample of records."""
+"""Maximum size of a file that can be sampled if each file is a single record."""
 
 
 LineCounter = Callable[[Sequence[FileText]], Mapping[FileText, LineCount]]
-"""Has other processes count the lines of some of these parts."""
+"""A function that counts the lines of file parts in other processes. It can omit some parts."""
 
 
 def count_nothing(parts: Sequence[FileText]) -> dict[FileText, LineCount]:
-    """Leave all counting to this process."""
+    """Return no line counts, so that this process counts all lines itself."""
     return {}
 
 
 class FilePlan(msgspec.Struct, frozen=True):
-    """The splits of some files, in order, for nodes that open the files themselves.
+    """The ordered splits of a file input, for nodes that open the files directly.
 
-    ``stamps`` has each file once, so that nodes can check that they see the same one. An empty file
-    has a stamp and no split. ``unread`` files are skipped, as the input allows.
+    ``stamps`` has one entry per file, so that nodes can verify that they see the same file. An
+    empty file has a stamp but no split. ``unread`` lists the unreadable files, if the input may
+    skip them.
     """
 
     splits: tuple[FileText | FileTexts, ...]
@@ -106,7 +113,7 @@ class FilePlan(msgspec.Struct, frozen=True):
     unread: tuple[UnreadFile, ...] = ()
 
     def texts(self) -> Iterator[FileText]:
-        """Yield the files, or the parts of files that are cut."""
+        """Yield each file or file part in the plan, expanding splits that contain several files."""
         for split in self.splits:
             if isinstance(split, FileTexts):
                 yield from split.texts()
@@ -115,9 +122,11 @@ class FilePlan(msgspec.Struct, frozen=True):
 
 
 class TextBlock(msgspec.Struct, frozen=True):
-    """Whole lines of a file. ``data`` is uncompressed text that starts at byte ``start`` of the
-    uncompressed (or re-encoded) file, with line ``first_line`` (from 0). The other fields are those
-    of BlockText.
+    """A block of whole lines from a file.
+
+    ``data`` is the uncompressed text that starts at offset ``start`` of the uncompressed (or
+    re-encoded) file. ``first_line`` is the zero-based number of its first line. The other fields
+    are the same as in ``BlockText``.
     """
 
     data: bytes
@@ -127,11 +136,14 @@ class TextBlock(msgspec.Struct, frozen=True):
     format: TextFormat
     packed: bool = False
     bytes_in: int = 0
-    """Bytes of the file or its part that were read up to the end of this block."""
+    """Number of bytes read from the file or file part, up to the end of this block."""
 
     def records(self, bytes_max: int, *, typed: bool = False) -> list[tuple[Any, Any, str, int]]:
-        """Return the first records with their keys, file and number, without those that cannot be
-        decoded. Rows of CSV have all cells as text, unless ``typed``."""
+        """Return (key, record, path, number) for the records in the block's first ``bytes_max``
+        bytes.
+
+        Undecodable records are omitted. CSV cells remain strings unless ``typed`` is true.
+        """
         cells = self.format.rows.cells if typed else None
         rows = msgspec.structs.replace(self.format.rows, cells=cells, unread=())
         if rows.kind == "csv" and not typed:
@@ -151,20 +163,20 @@ class TextBlock(msgspec.Struct, frozen=True):
 
 
 def plan_file_splits(files: FileInput, slots: int, *, numbered: bool = True) -> FilePlan:
-    """Cut the files into splits, and count their lines in this process: see :class:`FileCuts`."""
+    """Divide the files into splits, counting their lines in this process. See :class:`FileCuts`."""
     return FileCuts(files, slots).plan(numbered=numbered)
 
 
 class FileCuts:
-    """Files that are cut at line ends, into a few parts for each of ``slots``. This reads little.
+    """Divides files at line ends into a few parts per slot, reading only little of each file.
 
     Args:
-        job_bytes: the size of all files of the job, if it has other inputs.
+        job_bytes: the total size of the job's files, if the job has other inputs too.
 
     Raises (also :meth:`plan`):
         InputMissingError, InputUnreadableError: a file cannot be opened or read.
-        InputChangedError: a file became shorter while it was read.
-        InputEncodingError: a file that has to be cut clearly has another encoding.
+        InputChangedError: a file was truncated while it was being read.
+        InputEncodingError: a file that has to be split clearly has a different encoding.
     """
 
     def __init__(self, files: FileInput, slots: int, job_bytes: int = 0) -> None:
@@ -177,7 +189,8 @@ class FileCuts:
         )
         self._bytes_max = max(SPLIT_BYTES_MAX, split_bytes_for(job_bytes))
         self._local_bytes = _clamp(self._even_bytes, SPLIT_BYTES_MIN, self._bytes_max)
-        self._cut: list[tuple[int, int, list[FileText]]] = []  # number, size and parts of each file
+        # Each entry has a file's index in the input, its size, and its parts.
+        self._cut: list[tuple[int, int, list[FileText]]] = []
         self._unread: dict[int, UnreadFile] = {}
         stamps: dict[str, FileStamp] = {}
         for number, path in enumerate(files.paths):
@@ -189,14 +202,14 @@ class FileCuts:
         self.stamps = tuple(stamps.values())
 
     def parts(self) -> Iterator[FileText]:
-        """Yield the parts, whose lines are not counted yet."""
+        """Yield the parts of all files. Their lines have not been counted yet."""
         return (part for *_, parts in self._cut for part in parts)
 
     def plan(self, *, numbered: bool = True, count: LineCounter = count_nothing) -> FilePlan:
-        """Return the splits.
+        """Count lines where necessary, group small files, and return the final splits.
 
         Args:
-            numbered: whether the line numbers of plain text are needed.
+            numbered: whether line numbers are needed for plain text.
         """
         uncounted = (parts for *_, parts in self._cut if _needs_count(parts, numbered))
         known = count([part for parts in uncounted for part in parts[:-1]])
@@ -212,8 +225,12 @@ class FileCuts:
         return FilePlan(combined, self.stamps, total_bytes, unread)
 
     def plan_as_blocks(self) -> FilePlan | None:
-        """Return splits with the very records of :func:`read_file_blocks`, which reads all files.
-        Returns None unless all are local text that is read as it is."""
+        """Return splits that contain exactly the same records as the blocks of
+        :func:`read_file_blocks`.
+
+        This reads all files completely. Returns None unless every file is local text that needs no
+        decompression or conversion.
+        """
         firsts = {parts[0].path: parts[0] for *_, parts in self._cut if parts}
         if self._files.stored or not all(map(_is_verbatim, firsts.values())):
             return None
@@ -223,7 +240,8 @@ class FileCuts:
                 return None
             first = firsts.get(block.path)
             end = block.start + len(block.data)
-            if first is None or end > first.file_size:  # it has grown meanwhile
+            # Do not use these splits if a file has grown since it was inspected.
+            if first is None or end > first.file_size:
                 return None
             splits.append(
                 msgspec.structs.replace(
@@ -262,7 +280,8 @@ class FileCuts:
 
     @contextlib.contextmanager
     def _reading(self, number: int) -> Iterator[None]:
-        """Skip the file with this number if it cannot be read, and the input allows that."""
+        """Catch a read error and mark the file at this index as skipped, if the input allows
+        that."""
         files = self._files
         try:
             yield
@@ -276,7 +295,7 @@ class FileCuts:
 def open_input(
     path: str, files: FileInput
 ) -> Iterator[tuple[OpenFile | RemoteFile, FileText, FileStamp | None]]:
-    """Open a file; also yield all of it as one split, and its stamp unless it has an address."""
+    """Open a file and yield it, a split that covers all of it, and its stamp (None if remote)."""
     if (stored := files.stored.get(path)) is not None:
         with open_split(stored) as file:
             yield file, stored, None
@@ -288,8 +307,10 @@ def open_input(
 def split_file(
     whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], *, numbered: bool = True
 ) -> list[FileText]:
-    """Cut the file into splits of about these relative sizes, if possible; a table into even
-    ones."""
+    """Divide a file into splits with roughly the relative sizes in ``shares``, if possible.
+
+    A binary table is always divided evenly.
+    """
     parts = _cut_file(whole, file, shares)
     return _move_to_records(parts, {}) if _needs_count(parts, numbered) else parts
 
@@ -297,11 +318,12 @@ def split_file(
 def _cut_file(
     whole: FileText, file: OpenFile | RemoteFile, shares: Sequence[int], processes: int = 1
 ) -> list[FileText]:
-    """Do what :func:`split_file` does, but cut text at any line ends, and count no lines.
+    """Like :func:`split_file`, but split text at any line end, and do not count lines.
 
-    ``processes``: number of parts for a compressed file or an array.
+    ``processes`` is the number of parts for a compressed file or a JSON array.
     """
-    from map_reduce.client.inputs.files.line_boundaries import line_cuts  # late: for large files
+    # Imported lazily, because only large files need it.
+    from map_reduce.client.inputs.files.line_boundaries import line_cuts
 
     path = whole.path
     size = whole.end
@@ -336,20 +358,25 @@ def _cut_file(
 
 
 def _is_verbatim(part: FileText) -> bool:
-    """Whether the blocks of this part's file are neither unpacked nor converted."""
+    """Return whether this part's file is read without any decompression or conversion."""
     try:
         with open_file(part.path) as file:
             first = file.read_at(0, DETECTION_BYTES)
         if not get_record_kind(part.format).is_text or detect_packing(first, part.path):
             return False
         format = part.format if part.start else detect_format(first, part.format, part.path)[0]
-    except (InputError, OSError):  # sending the file reports or skips it
+    except (InputError, OSError):
+        # Fall back to uploading, which reports the error or skips the file.
         return False
     return get_record_kind(format).is_cut and not line_ends(format).is_stateful
 
 
 def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
-    """Whether lines must be counted. An error in a row is always reported with its number."""
+    """Return whether the lines of a file's parts have to be counted.
+
+    Structured records always need line numbers, because an error in a row is reported with its
+    number.
+    """
     is_cut = bool(parts) and not parts[-1].is_numbered
     return is_cut and (numbered or bool(parts[0].format.rows.kind))
 
@@ -357,7 +384,8 @@ def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
 def _move_to_records(
     parts: Sequence[FileText], known: Mapping[FileText, LineCount]
 ) -> list[FileText]:
-    """Return the parts of a file with their line numbers, and cut between records."""
+    """Return a file's parts with line numbers, and with boundaries moved to the starts of
+    records."""
     from map_reduce.client.inputs.files.line_boundaries import record_starts
 
     whole = msgspec.structs.replace(parts[0], end=parts[-1].end)
@@ -380,10 +408,10 @@ def _splits_from_starts(
 def _split_by_scanning(
     whole: FileText, file: OpenFile | RemoteFile, packing: str, processes: int
 ) -> list[FileText]:
-    """Cut the text in a compressed file or an array into parts of about the same length.
+    """Divide the text of a compressed file or a JSON array into parts of about equal length.
 
-    Each process also has to uncompress or scan everything before its part. That takes little of the
-    time of mapping.
+    Each process also has to decompress or scan everything before its part, which is fast compared
+    to mapping.
     """
     parts = min(processes, SCANNED_PARTS_MAX, whole.end // SPLIT_BYTES_MIN)
     if parts < 2:
@@ -391,19 +419,23 @@ def _split_by_scanning(
     try:
         texts = read_text_streams(whole, COMPRESSION_PROBE_BYTES)
         text = next(texts, None)
-        if text is None or text.path != whole.path:  # an archive
+        # A different path means that the file is an archive.
+        if text is None or text.path != whole.path:
             return [whole]
         ends = line_ends(text.format)
         if ends.is_stateful or len(ends.mark) > 1 or not get_record_kind(text.format).follows_lines:
             return [whole]
         data, read = next(iter(text.pieces), (b"", 0))
     except InputError:
-        return [whole]  # the reader reports the damage, and maps the text before it
+        # The reader will map the text before the corrupt data, and then report the error.
+        return [whole]
     text_bytes = len(data) * whole.end // read if data else 0
     declared_bytes = 0
     if packing == "gzip":
         declared_bytes = int.from_bytes(file.read_at(whole.end - 4, 4), "little")
-    if text_bytes // 2 < declared_bytes < text_bytes * 2:  # a single file below 4 GiB
+    # The size in a gzip trailer is only correct for a single stream below 4 GiB, so use it only if
+    # it is close to the estimate.
+    if text_bytes // 2 < declared_bytes < text_bytes * 2:
         text_bytes = declared_bytes
     if text_bytes < parts:
         return [whole]
@@ -418,7 +450,8 @@ def _split_by_scanning(
 def _combine_small_files(
     texts: list[FileText], split_bytes: int, slots: int, multiple: int
 ) -> tuple[FileText | FileTexts, ...]:
-    """Return the splits; neighbouring whole files share one, as ``small_files.py`` explains."""
+    """Return the splits, with consecutive small files grouped as described in
+    ``small_files.py``."""
     sizes = [text.end - text.start for text in texts]
     run_ends: list[int] = []
     for (whole, _), run in itertools.groupby(
@@ -432,7 +465,8 @@ def _combine_small_files(
     groups = group_small_files(
         sizes,
         run_ends,
-        bytes_max=split_bytes * 3 // 2,  # a longer file is cut
+        # This is the size above which a single file is split.
+        bytes_max=split_bytes * 3 // 2,
         splits_min=max(as_one_file, min(batches, slots * SPLITS_PER_SLOT)),
         multiple=multiple,
     )
@@ -445,13 +479,14 @@ def _combine_small_files(
 def read_file_blocks(
     files: FileInput, slots: int, block_bytes: int = 0
 ) -> Iterator[TextBlock | UnreadFile]:
-    """Yield the uncompressed text of the files, in order, in blocks of whole lines; reads on
-    demand. Unless ``block_bytes`` is given, their size depends on the number of slots.
+    """Lazily yield the uncompressed text of the files, in order, as blocks of whole lines.
+
+    Unless ``block_bytes`` is given, the block size depends on the number of slots.
 
     Raises:
-        InputMissingError, InputUnreadableError: a file cannot be opened, read or uncompressed.
-        InputEncodingError: a file that has to be re-encoded is not in its encoding; the message has
-            the position in the uncompressed file.
+        InputMissingError, InputUnreadableError: a file cannot be opened, read or decompressed.
+        InputEncodingError: a file that has to be re-encoded is invalid in its encoding. The message
+            gives the offset in the uncompressed file.
     """
     block_bytes = block_bytes or _clamp(
         files.size_bytes // (slots * SPLITS_PER_SLOT), BLOCK_BYTES_MIN, BLOCK_BYTES_MAX
@@ -477,7 +512,8 @@ def read_file_blocks(
                     is_whole = text.path == files.name_of(path)
                     if not files.skip_unreadable or is_whole or blames_no_file(error):
                         raise
-                    yield UnreadFile(text.path, str(error))  # an archive can have more files
+                    # Skip only this archive member, and continue with the others.
+                    yield UnreadFile(text.path, str(error))
         except InputError as error:
             if not files.skip_unreadable or blames_no_file(error):
                 raise
@@ -490,13 +526,14 @@ def read_split_blocks(split: FileText, block_bytes: int) -> Generator[TextBlock,
 
 
 def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
-    """Yield the texts in blocks of whole records."""
+    """Convert text streams to blocks of whole records."""
     for path, format, start, number, pieces, packed in texts:
         lines = Lines(path, format, start, packed=packed)
         kind = get_record_kind(format)
         is_stateful = lines.ends.is_stateful and kind.is_text
         if is_stateful:
-            utf_8 = {"encoding": "utf-8", "errors": "surrogatepass"}  # keeps lone surrogates
+            # The "surrogatepass" handler preserves lone surrogates.
+            utf_8 = {"encoding": "utf-8", "errors": "surrogatepass"}
             format = msgspec.structs.replace(format, **utf_8, compression="", line_end="\n")
         for data, bytes_in in kind.whole(lines, pieces):
             if is_stateful:
@@ -511,9 +548,9 @@ def to_blocks(texts: Iterable[Text]) -> Generator[TextBlock, None, None]:
 def sample_blocks(
     files: FileInput, places: int, bytes_max: int, count: LineCounter = count_nothing
 ) -> Iterator[TextBlock]:
-    """Yield a few lines from about ``places`` places; more places if there are many files.
+    """Yield a few lines from each of about ``places`` positions, or more if there are many files.
 
-    Lines are counted only if records can have several. Otherwise their numbers are estimates.
+    Lines are counted only if a record can span several lines. Otherwise line numbers are estimates.
     """
     total = files.size_bytes
     is_line = get_record_kind(files.format).unit

@@ -1,4 +1,7 @@
-"""Decides whether the script sends files that not all nodes have on its own device, and says so."""
+"""Decides whether to upload files that some nodes do not see on the same device as the script.
+
+It also notifies the user of large uploads.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +28,16 @@ USUAL_REASON = (
 def find_reason_to_send(
     session: Session, splits: Iterable[Split], able: Sequence[Member], readers: Collection[Member]
 ) -> str:
-    """Return why the ``readers`` are not enough for these splits; "" if they are.
+    """Return why these splits must be uploaded, or "" if the ``readers`` can read them directly.
 
     Args:
-        able: the nodes that have answered, and can run the job.
+        able: the nodes that have responded and can run the job.
     """
     if not able:
         return "no node that can run the job has answered"
     others = [member for member in able if member not in readers]
-    # With fewer readers, most slots would idle, and the job would not outlive a minority of nodes.
+    # Require a majority of readers. With fewer, most slots would be idle, and the job would not
+    # survive the failure of a minority of the nodes.
     if 2 * len(others) >= len(able):
         return (
             f"it is missing or different on {len(others)} of {len(able)} nodes, such as "
@@ -41,13 +45,14 @@ def find_reason_to_send(
         )
     try:
         lacks_package = bool(require_modules(session, list_for_input(splits)))
-    except ConfigError:  # files that are sent are unpacked, so they need fewer packages
+    except ConfigError:
+        # Uploaded files are decompressed by the script, so the nodes need fewer packages for them.
         lacks_package = True
     return "nodes lack a package to read it; see `map-reduce doctor`" if lacks_package else ""
 
 
 def tell_of_sending(session: Session, files: FileInput, reason: str) -> None:
-    """Print a notice if the files are large, once in a session."""
+    """Print a notice about the upload of large input files, once per session."""
     if files.size_bytes < TOLD_BYTES_MIN or session.is_quiet:
         return
     name = files.name_of(files.paths[0]) + (" and other files" if len(files.paths) > 1 else "")

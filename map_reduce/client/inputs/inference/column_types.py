@@ -1,7 +1,8 @@
-"""Settles the types of the columns of CSV before a job, from samples of its files.
+"""Determines the column types of CSV files from samples, before the job starts.
 
-That is the decimal mark of each column of numbers, and for ``types="infer"`` the types themselves.
-They become part of the files' format, so all tasks use the same ones, and the cache knows them.
+This covers the decimal mark of each numeric column and, with ``types="infer"``, the types
+themselves. The results become part of the file format, so all tasks use the same types, and the
+cache keys depend on them.
 """
 
 from __future__ import annotations
@@ -41,20 +42,27 @@ from map_reduce.util.written_numbers import EITHER, NULL_TEXTS, UNKNOWN, UNKNOWN
 _NUMBERS = ("int", "float", "Decimal")
 
 ODD_MAX = 4
-"""A column with more different texts among its numbers or dates is text without a warning."""
+"""Maximum number of distinct outliers in a numeric or date column for which a warning is shown.
+
+A column with more outliers is read as text without a warning.
+"""
 
 CELLS_PER_WORD, CELLS_PER_TYPO = 5, 50
-"""So is one in which words are more frequent than this, or texts with digits, such as ``12a``."""
+"""Minimum number of cells per outlier for a warning that a column is read as text.
+
+The first limit applies to words, the second to outliers that contain digits, such as ``12a``.
+"""
 
 _CODE = r"\s*\+?\d+\s*"
-"""A code such as 007, which is a good reason for a column to be text."""
+"""Pattern for a numeric code such as 007, which is a good reason to read a column as text."""
 
 
 class _SampledCells:
-    """The sampled cells of a column, in each file that has it.
+    """The sampled cells of one column, from every file that has this column.
 
     Args:
-        names: those of all typed columns, which are no other spellings of this one.
+        names: the names of all typed columns. These are never treated as other spellings of
+            ``name``.
     """
 
     def __init__(self, name: str, names: Sequence[str], samples: Sequence[FileSample]) -> None:
@@ -71,30 +79,31 @@ class _SampledCells:
                 self._parts.append(ColumnSample(texts, count_others, has_semicolons))
 
     def find_mark(self) -> str:
-        """Return the mark that ``number=`` would use."""
+        """Return the decimal mark that ``number=`` would use for this column."""
         return choose_mark(self._parts)
 
     def infer(self, given_mark: str, missing: Sequence[str]) -> ColumnType:
-        """Return the type that the cells evidently have."""
+        """Infer the column's type from the sampled cells."""
         texts = {text for part in self._parts for text in part.texts}
         absent = NULL_TEXTS.union(missing)
         signed = (text for text in texts if "," in text or "." in text)
         has_words = any(text.strip("0123456789.,eE+- ") for text in signed if text not in absent)
         mark = given_mark or (UNKNOWN if has_words else choose_evident_mark(self._parts))
         has_lists = any(sample.format.rows.separator.startswith(",") for sample in self._samples)
-        if has_lists and not given_mark and mark == ",":  # there, "1,2" can well be two numbers
+        # In a comma-separated file, a cell such as "1,2" may well be a list of two numbers.
+        if has_lists and not given_mark and mark == ",":
             mark = UNKNOWN
         if has_lists and mark == EITHER and self._has(","):
             return ColumnType(self._name, "str")
         return infer_type(self._name, texts, mark, missing)
 
     def is_empty(self, missing: Sequence[str]) -> bool:
-        """Return whether no cell has a value."""
+        """Return whether every sampled cell is empty or marks a missing value."""
         absent = NULL_TEXTS.union(missing)
         return all(text.strip() in absent for part in self._parts for text in part.texts)
 
     def warn_of_odd_cells(self, given_mark: str, missing: Sequence[str]) -> None:
-        """Warn if the column is text only because of a few cells, such as ``n/a``."""
+        """Warn if the column is inferred as text only because of a few cells, such as ``n/a``."""
         if not (odd := self._find_odd_cells(given_mark or EITHER, missing)):
             return
         if (kind := self.infer(given_mark, [*missing, *map(str.strip, odd)]).type) == "str":
@@ -111,7 +120,7 @@ class _SampledCells:
         )
 
     def _find_odd_cells(self, mark: str, missing: Sequence[str]) -> list[str]:
-        """Return the texts that lack the type of the others, if they are rare or mean "unknown"."""
+        """Return the cells that do not fit the usual type, if they are rare or mean "unknown"."""
         absent = NULL_TEXTS.union(missing)
         cells = (text for part in self._parts for text in part.texts if text.strip() not in absent)
         first = (infer_type(self._name, [one], mark, ()) for one in islice(cells, 2 * ODD_MAX))
@@ -129,7 +138,7 @@ class _SampledCells:
         return odd if cells_per_odd * sum(counts[text] for text in others) <= values else []
 
     def describe(self, mark: str) -> list[str]:
-        """Return the findings about the mark that are worth telling."""
+        """Return the messages about the column's decimal mark that should be shown to the user."""
         marks = filter(None, (describe_mark(mark, part) for part in self._parts))
         return [f"{text} in {self._name!r} (decimal=, --decimal)" for text in marks]
 
@@ -142,10 +151,10 @@ def _count_other_cells(sample: FileSample, own: Counter[str]) -> Counter[str]:
 
 
 def settle_types(session: Session | None, files: FileInput) -> FileInput:
-    """Return the files with complete rules for their cells, and tell the user what was found.
+    """Return the input with its CSV column types resolved, and report the findings to the user.
 
     Raises:
-        InputUnreadableError: a file lacks a column that the user has named.
+        InputUnreadableError: a column that the user has named is missing from a file.
     """
     rules = files.format.rows.cells
     given = files.format.rows.decimal
@@ -187,7 +196,7 @@ def settle_types(session: Session | None, files: FileInput) -> FileInput:
 
 
 def _check_names(rules: CellRules, samples: Sequence[FileSample], *, needs_all: bool) -> None:
-    """Raise the error of a file that lacks a column, unless the job can skip it and has others."""
+    """Raise an error if a file is missing a column, unless it can be skipped and others remain."""
     errors = []
     for sample in samples:
         try:
@@ -199,7 +208,7 @@ def _check_names(rules: CellRules, samples: Sequence[FileSample], *, needs_all: 
 
 
 def _list_names(samples: Sequence[FileSample]) -> list[str]:
-    """Return the names of all files, each in its first spelling."""
+    """Return the column names from all sampled files, each in the first spelling that occurs."""
     names: list[str] = []
     for sample in samples:
         own = sample.format.rows.columns

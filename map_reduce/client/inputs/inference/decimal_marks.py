@@ -1,11 +1,12 @@
 """Chooses the decimal mark of a column from a sample of its cells.
 
-``7,5`` and ``1,200.5`` *show* their mark. ``1.200`` and ``1,200`` are *doubtful*: the mark changes
-them by a factor of 1,000. So a few stray cells never decide about them. If the sample leaves two
-readings, the mark is ``EITHER``, with which a doubtful number is an error that names ``decimal=``.
+Cells such as ``7,5`` and ``1,200.5`` *show* their mark. Cells such as ``1.200`` and ``1,200`` are
+*ambiguous* (``doubtful`` in the code): the choice of mark changes their value by a factor of 1,000,
+so a few stray cells are never enough to decide it. If the sample allows both interpretations, the
+mark is ``EITHER``, and an ambiguous number then raises an error that suggests ``decimal=``.
 
-``1,250,000`` and ``1,250.50`` also *prove* that the column separates thousands, which no slip of
-the finger does. They decide about any number of doubtful cells, with a warning.
+Cells such as ``1,250,000`` and ``1,250.50`` also *prove* that the column uses thousands separators,
+since they cannot be typos. They decide the mark for any number of ambiguous cells, with a warning.
 """
 
 from __future__ import annotations
@@ -24,28 +25,31 @@ STRAY_SHARE_MAX = 0.1
 _THOUSANDS = {".": "1,200", ",": "1.200"}
 
 _LIST = re.compile(r"[1-9]\d*,(0|[1-9]\d*)|0,\d|0\d+,\d+")
-"""Texts such as ``1,2``, which can be two whole numbers as well."""
+"""Pattern for cells such as ``1,2``, which could also be a list of two integers."""
 
 
 class ColumnSample(NamedTuple):
-    """How often each text occurs in a column of one file."""
+    """A sample of one column of one file, as the number of occurrences of each cell value."""
 
     texts: Counter[str]
     count_others: Callable[[], Counter[str]]
-    """Counts the texts of the file's other columns. Few samples need that."""
+    """A function that counts the cell values in the file's other columns, which is seldom needed.
+    """
     has_semicolons: bool
-    """Semicolons separate the columns where commas are decimal."""
+    """Whether the file is separated by semicolons, which is common where the decimal mark is a
+    comma.
+    """
 
 
 class Signs(NamedTuple):
-    """How many cells show each mark, and how many are doubtful."""
+    """The number of cells that show each decimal mark, and the number of ambiguous cells."""
 
     points: int
     commas: int
     doubtful_points: int
     doubtful_commas: int
     plain: int
-    """Those of ``doubtful_points`` that Python reads."""
+    """Number of cells in ``doubtful_points`` that are valid Python numbers."""
 
     @property
     def doubtful(self) -> int:
@@ -53,7 +57,7 @@ class Signs(NamedTuple):
 
 
 def count_signs(texts: Counter[str]) -> Signs:
-    """Return what these cells say about their decimal mark."""
+    """Count the cells that show a decimal point, show a decimal comma, or are ambiguous."""
     shown: Counter[str] = Counter()
     doubtful: Counter[str] = Counter()
     plain = 0
@@ -61,7 +65,8 @@ def count_signs(texts: Counter[str]) -> Signs:
         if "." not in text and "," not in text:
             continue
         is_plain = text.strip().lstrip("+-").replace(".", "", 1).isdecimal()
-        if is_plain and "." in text[-3:]:  # most numbers, so they are told quickly
+        # This is the fast path for the most common form of number.
+        if is_plain and "." in text[-3:]:
             shown["."] += count
         elif len(values := read_both_ways(text)) == 1:
             shown[min(values)] += count
@@ -72,7 +77,7 @@ def count_signs(texts: Counter[str]) -> Signs:
 
 
 def choose_mark(columns: Sequence[ColumnSample]) -> str:
-    """Return one mark for all these columns, as ``util/written_numbers.py`` defines it."""
+    """Return a common decimal mark for all columns, as defined in ``util/written_numbers.py``."""
     mark = choose_evident_mark(columns)
     signs = [count_signs(column.texts) for column in columns]
     shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}
@@ -82,7 +87,7 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     for column, own in zip(columns, signs, strict=True):
         if own.doubtful and choose_evident_mark([column]) != proved:
             found = [text for text in column.texts.elements() if _is_proof(text)]
-            # One 1.250,50 does not change numbers that have a reading without it.
+            # A single cell such as 1.250,50 must not change numbers that are readable without it.
             is_read = proved == "," and own.plain and mark in (UNKNOWN, ".")
             if not found or (is_read and "".join(found).count(".") < 2):
                 return mark
@@ -103,7 +108,7 @@ def _is_proof(text: str) -> bool:
 
 
 def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
-    """Like :func:`choose_mark`, but a cell that proves a mark counts no more than others."""
+    """Like :func:`choose_mark`, but give no extra weight to cells with thousands separators."""
     marks = set()
     for has_semicolons in {column.has_semicolons for column in columns}:
         alike = [column for column in columns if column.has_semicolons == has_semicolons]
@@ -111,7 +116,9 @@ def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
         for column in alike:
             joined.texts.update(column.texts)
         marks.add(mark := _choose_for_column(joined))
-        for column in alike if len(alike) > 1 else ():  # no file is forced to follow the others
+        # A file with too little evidence for the common mark is also evaluated on its own, so that
+        # the other files cannot force a mark on it.
+        for column in alike if len(alike) > 1 else ():
             signs = count_signs(column.texts)
             if not _is_enough(signs.commas if mark == "," else signs.points, signs.doubtful):
                 marks.add(_choose_for_column(column))
@@ -129,17 +136,17 @@ def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:
 
 
 def _is_stray(cells: int, others: int) -> bool:
-    """Whether these cells are too few to count against the others."""
+    """Return whether ``cells`` is so small compared to ``others`` that it can be ignored."""
     return cells < others and (cells <= 1 or cells < STRAY_SHARE_MAX * others)
 
 
 def _is_enough(cells: int, doubtful: int) -> bool:
-    """Whether these cells, which show a mark, are enough to decide about the doubtful ones."""
+    """Return whether enough cells show a decimal mark to apply it to the ambiguous cells."""
     return 2 * cells >= doubtful
 
 
 def _choose_for_column(column: ColumnSample) -> str | None:
-    """Return the mark, or None if nothing speaks for or against one."""
+    """Return the decimal mark of one column, or None if the sample has no evidence either way."""
     signs = count_signs(column.texts)
     points = signs.points
     commas = signs.commas
@@ -151,7 +158,8 @@ def _choose_for_column(column: ColumnSample) -> str | None:
             return ","
         return EITHER if commas or column.has_semicolons else None
     has_few_commas = _is_stray(commas, points + plain)
-    if column.has_semicolons:  # there, 1,250 usually has a decimal comma
+    # In a semicolon-separated file, the comma in 1,250 is usually a decimal comma.
+    if column.has_semicolons:
         has_points = _is_enough(points, signs.doubtful_commas)
     else:
         has_points = not _is_stray(points, signs.doubtful_commas)
@@ -171,7 +179,7 @@ def _choose_for_column(column: ColumnSample) -> str | None:
 
 
 def _choose_by_others(column: ColumnSample, own: Signs) -> str:
-    """Return the mark that the other columns show, if the column itself does not contradict it."""
+    """Return the decimal mark that the other columns show, unless this column contradicts it."""
     needed = min(2, own.doubtful)
     texts = column.count_others()
     if own.plain:

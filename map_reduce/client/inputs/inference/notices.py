@@ -1,4 +1,4 @@
-"""Tells the user what was recognised in the files of a job, such as a title or an encoding."""
+"""Reports what was detected in a job's files, such as title lines or an encoding."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from map_reduce.session.cluster import Session
 
 KINDS_WITH_PARTS = ("array", "workbook")
-"""The kinds of records about which ``selection_notices.py`` tells."""
+"""The record kinds for which ``selection_notices.py`` reports the selected sheet or array."""
 
 _FORMAT_NAMES = {
     "csv": "CSV",
@@ -28,12 +28,13 @@ _FORMAT_NAMES = {
 def tell_recognised(
     session: Session, path: str, findings: Iterable[str], *, has_others: bool = False
 ) -> None:
-    """Print a notice with what the session has not told yet, unless it is quiet.
+    """Print a notice with the findings that this session has not reported yet, unless it is quiet.
 
     Args:
-        path: the name of the file, without secrets.
-        findings: each with the argument that overrides it, as in ``"cp1252 (encoding=)"``.
-        has_others: whether some findings are about other files.
+        path: the file's display name, without credentials.
+        findings: descriptions that each name the overriding argument, as in ``"cp1252
+            (encoding=)"``.
+        has_others: whether some of the findings are about other files.
     """
     new = [text for text in findings if f"{path}: {text}" not in session.notices]
     if new and not session.is_quiet:
@@ -43,7 +44,7 @@ def tell_recognised(
 
 
 def describe_format(files: FileInput) -> list[str]:
-    """Return the finding about the kind of table, if the user has not named that."""
+    """Return a message about the detected table format, or [] if the user specified the format."""
     if not files.found_format:
         return []
     reader = INPUT_FORMATS[files.found_format].__name__
@@ -51,7 +52,8 @@ def describe_format(files: FileInput) -> list[str]:
 
 
 def describe_guesses(format: TextFormat) -> list[str]:
-    """Return the findings that a reader has noted in the format of a file."""
+    """Return messages about the title lines and the encoding that a reader has detected in a
+    file."""
     findings = []
     if lines := format.rows.title_lines:
         what = "1 line" if lines == 1 else f"{lines} lines"

@@ -1,7 +1,8 @@
-"""Warns of columns in the names of folders that the rows lack, or that get a doubtful type.
+"""Warns about partition columns that are missing from the rows, or may get the wrong type.
 
-Many folders have such names only to order files. So a column counts only if a step or a function
-mentions its name, or if whole rows are saved or returned without it.
+Partition columns come from folder names such as ``year=2024``, but many such folders only serve to
+organise files. So a column causes a warning only if a step or function mentions its name, or if
+entire rows are saved or returned without it.
 """
 
 from __future__ import annotations
@@ -34,19 +35,21 @@ from map_reduce.util.user_warnings import no_warnings, warn
 BEGINNING_BYTES = 1 << 13
 
 FILES_MAX = 3
-"""If this many files have no rows, the others are not tried."""
+"""Maximum number of files to open in search of one that has rows."""
 
 NAMES_MAX = 1000
-"""A longer list is data, and is not searched for names."""
+"""Maximum length of a list that is searched for column names. Longer lists are assumed to be data.
+"""
 
 _READERS = {"csv": "Csv", "json": "JsonLines", "array": "JsonArray"}
 
 
 def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], bool]) -> None:
-    """Warn once if ``work`` uses such a column, and say which ``partitions=`` to write.
+    """Warn once if ``work`` uses a missing or mistyped partition column, and suggest
+    ``partitions=``.
 
     Args:
-        is_copied: returns whether whole rows can reach the result.
+        is_copied: returns whether entire rows can end up in the result.
     """
     rows = files.format.rows
     texts = _collect_texts(work)
@@ -72,7 +75,8 @@ def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], b
         return
     if not (used := [name for name in used if not find_name(name, own)]):
         return
-    # If a step has a value as text, any other type would end the warning and still never equal it.
+    # If a step mentions one of the column's values as a string, suggest str. Any other type would
+    # silence the warning, but would still never compare equal to that string.
     types = {
         name: "str" if columns[name] & texts else _infer_type(name, columns[name])
         for name in problems
@@ -89,11 +93,11 @@ def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], b
 
 
 def _describe_type(name: str, values: set[str], texts: set[str], *, is_mixed: bool) -> str:
-    """Say what is doubtful about the type that Parquet rows get for a column; "" if nothing is.
+    """Describe the problem with a Parquet partition column's type, or return "" if there is none.
 
     Args:
-        texts: those that the work mentions.
-        is_mixed: whether some of the values would be ints without the others.
+        texts: the strings that the job's steps and functions mention.
+        is_mixed: whether some of the values would be read as ints if the others were absent.
     """
     kind = _infer_type(name, values)
     if is_mixed and all(map(str.isdecimal, values)):
@@ -109,7 +113,8 @@ def _infer_type(name: str, values: set[str]) -> str:
 
 
 def _collect_texts(work: object) -> set[str]:
-    """Return the texts in the arguments of steps, and in the code of their functions."""
+    """Return the strings that occur in the arguments of steps and in the code of their
+    functions."""
     seen = {id(work): work}
     waiting = [work]
     while waiting:
@@ -121,7 +126,7 @@ def _collect_texts(work: object) -> set[str]:
 
 
 def _list_parts(value: Any) -> Iterable[Any]:
-    """Return the parts of a step or a function that can name columns, but not the user's data."""
+    """Return the components of a step or function that may name columns, excluding user data."""
     if isinstance(value, tuple | list):
         return value if len(value) <= NAMES_MAX else ()
     if isinstance(value, CodeType):
@@ -146,8 +151,10 @@ def _list_parts(value: Any) -> Iterable[Any]:
 
 
 def _list_partitions(files: FileInput) -> dict[str, set[str]]:
-    """Return the values of the columns that all paths have. A folder that the user has written,
-    and that all files share, is only a place."""
+    """Return the values of each partition column that occurs in all paths.
+
+    A folder that the user typed and that all files share is only a location, and not a partition.
+    """
     folders = {f"{files.name_of(path).rpartition('/')[0]}/" for path in files.paths}
     found = [find_partition_texts(folder) for folder in sorted(folders)]
     given = [find_partition_texts(f"{absolute_path(path)}/") for path in files.given_paths]
@@ -161,13 +168,16 @@ def _list_partitions(files: FileInput) -> dict[str, set[str]]:
 
 
 def _read_own_columns(files: FileInput) -> Collection[str] | None:
-    """Return the columns that need no ``partitions=``; None if that is unknown."""
+    """Return the columns that are available without ``partitions=``, or None if they are
+    unknown."""
     paths = [path for path in files.paths if path not in files.pipes]
-    with no_warnings(), suppress(InputError, OSError):  # the job reads the files, and reports these
+    # Ignore warnings and errors here, because the job reports them when it reads the files.
+    with no_warnings(), suppress(InputError, OSError):
         for path in paths[:FILES_MAX]:
             with open_input(path, files) as (file, whole, _):
                 if whole.end and get_record_kind(files.format).is_table:
-                    from map_reduce.readers.tables.files import open_table  # it needs pyarrow
+                    # Imported lazily, because it needs pyarrow.
+                    from map_reduce.readers.tables.files import open_table
 
                     table = open_table(file, whole, ())
                     noted = json.loads((table.metadata or {}).get(TYPES_KEY, b"[]"))

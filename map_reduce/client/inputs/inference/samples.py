@@ -1,8 +1,8 @@
-"""Looks at samples of a job's files for what a task cannot tell from its own split.
+"""Samples a job's files for properties that a task cannot determine from its own split.
 
-These are the decimal mark of a column, and whether the files spell their names alike. The answers
-become part of the map function and of the files' format. So all tasks use the same ones, however
-the files are cut, and the cache tells results for different answers apart.
+These are the decimal mark of a column, and whether all files spell their column names alike. The
+results become part of the map function and of the file format. So all tasks use the same values,
+however the files are split, and different values lead to different cache keys.
 """
 
 from __future__ import annotations
@@ -51,41 +51,45 @@ REMOTE_FILES_MAX = 2
 """Maximum number of files to sample, if the input has remote files."""
 
 PLACES = 8
-"""Number of places to sample after the beginnings, in all files together; at least one in each."""
+"""Number of additional positions to sample after the start of the files.
+
+This is the total for all files, but each file gets at least one position.
+"""
 
 PLACE_BYTES = 1 << 13
-"""Size of the sample at each place."""
+"""Number of bytes to sample at each position in a file."""
 
 CODE_UNIT_BYTES = 4
-"""Size of the widest code unit, that of UTF-32. Those of all other encodings divide it."""
+"""Size of a UTF-32 code unit, which is a multiple of the code unit size of every other encoding."""
 
 PIPE_BYTES = 1 << 16
 
 INFERRED_BYTES = 1 << 19
-"""How much of the beginnings is read to infer types, in all files together."""
+"""Total number of bytes to read from the start of the sampled files in order to infer types."""
 
 _NAMED_KINDS = ("csv", "workbook")
 
 _SAMPLED_KINDS = ("", "json", "array", "detected", *_NAMED_KINDS)
 
 _PEEKED_KINDS = ("csv", "detected")
-"""Pipes of these kinds are sampled at their beginning."""
+"""The record kinds for which the start of a pipe is sampled."""
 
 
 class FileSample(NamedTuple):
-    """Some records of a file. Their cells are as they are written, whatever their types are."""
+    """A sample of a file's records, with their cells as written and not converted to any type."""
 
     name: str
     format: TextFormat
     records: list[Any]
     findings: list[str]
-    """What its reader has recognised."""
+    """Messages about what the reader has detected in the file."""
 
 
 def recognise(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
-    """Return the inputs and their map function with what was recognised, and tell the user."""
+    """Return the inputs and the map function, adjusted to the sampled files. Report the
+    findings."""
     fields = function if type(function) is Fields else None
     needs_mark = fields is not None and fields.is_number and not fields.decimal
     samples = [
@@ -109,11 +113,14 @@ def recognise(
 
 
 def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]) -> str:
-    """Return one decimal mark for the values of several functions. The user is told of it in
-    the line of the next :func:`recognise`."""
+    """Return a common decimal mark for the values that several ``Fields`` functions select.
+
+    The findings are reported as part of the notice that the next :func:`recognise` call prints.
+    """
     if files.format.rows.kind not in _SAMPLED_KINDS:
         return UNKNOWN
-    with no_warnings():  # the job reads the files again
+    # Suppress warnings, because the job reads the files again.
+    with no_warnings():
         samples = [*sample_files(files, with_records=True)]
     findings = _describe([files], samples, columns)
     mark = _choose_mark(samples, columns, findings)
@@ -124,7 +131,7 @@ def recognise_mark(session: Session, files: FileInput, columns: Sequence[Fields]
 def _describe(
     sources: Sequence[AnyInput], samples: list[FileSample], columns: Sequence[Fields]
 ) -> dict[str, str]:
-    """Return the findings, each with the first file that has it."""
+    """Return the findings, each mapped to the first file that it applies to."""
     findings = {
         text: source.name_of(source.paths[0])
         for source in sources
@@ -145,15 +152,16 @@ def _tell(session: Session | None, findings: dict[str, str]) -> None:
 
 
 def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample]:
-    """Yield samples of some files, from the first to the last."""
+    """Yield samples from a few files, evenly spaced from the first file to the last."""
     peeks = with_records and files.format.rows.kind in _PEEKED_KINDS
     cells = files.format.rows.cells
     infers = cells is not None and cells.is_inferred and not cells.is_settled
-    # A file whose server sends no parts is downloaded for a sample only if types depend on that.
+    # If a server does not support range requests, download its file for a sample only if the column
+    # types depend on it.
     paths = [
         path for path in files.paths if path not in files.pipes or (infers and path in files.stored)
     ]
-    # A later pipe may have no writer until the first one is read.
+    # Peek only at the first pipe, because later ones may have no writer until it has been read.
     paths += [path for path in files.pipes[:1] if peeks and path not in files.stored]
     count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
     for index in range(count):
@@ -166,15 +174,19 @@ def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample
 def _sample_file(
     files: FileInput, path: str, places: int, inferred_bytes: int
 ) -> Iterator[FileSample]:
-    """Yield the sample of a file. To infer types, ``inferred_bytes`` of its beginning are read, and
-    these can be from several members of an archive."""
+    """Yield the sample of a file, or one sample per member if it is an archive.
+
+    For type inference, the first ``inferred_bytes`` are read, which can span several archive
+    members.
+    """
     whole = files.stored.get(path)
     if whole is None and path not in files.pipes:
         with open_file(path) as file:
             whole = snapshot_file(path, file, files.format)[0]
     if whole is None:
         texts = peek_pipe_texts(path, files.format, PIPE_BYTES)
-        inferred_bytes = min(inferred_bytes, PEEK_BYTES // 2)  # what is seen ends inside a row
+        # Use only the first half of the peeked data, because that data ends in the middle of a row.
+        inferred_bytes = min(inferred_bytes, PEEK_BYTES // 2)
     elif path in files.pipes:
         texts = read_downloaded_texts(whole, PLACE_BYTES)
     else:
@@ -191,8 +203,9 @@ def _sample_file(
         findings += text.pieces.findings
     pieces = [*own] if places else []
     ends = line_ends(first.format)
-    after = own[-1].start + len(own[-1].data)  # the offset at which the sample ends so far
-    # Further places need a local file whose bytes are the text itself.
+    # This is the offset up to which the file has been sampled so far.
+    after = own[-1].start + len(own[-1].data)
+    # Sampling at further positions requires a local file that is neither compressed nor converted.
     is_converted = first.packed or first.format.rows.kind == "items"
     if whole and places and not (is_converted or path in files.stored) and after < whole.end:
         starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
@@ -221,7 +234,8 @@ def _sample_file(
 def _read_blocks(
     first: TextBlock, rest: Iterator[TextBlock], size_bytes: int
 ) -> dict[str, list[TextBlock]]:
-    """Return the blocks by their paths, from the first one on until they have this size."""
+    """Read blocks until their total size reaches ``size_bytes``, and return them grouped by
+    path."""
     blocks = {first.path: [first]}
     left = size_bytes - len(first.data)
     with suppress(InputError):  # the job reports it
@@ -232,7 +246,7 @@ def _read_blocks(
 
 
 def _has_open_quotes(block: TextBlock) -> bool:
-    """Whether a line has an odd number of quotes, so that a cell can span several lines."""
+    """Return whether any line has an odd number of quotes, which suggests a multi-line cell."""
     lines = line_ends(block.format).lines(block.data)
     return block.format.rows.quoted and any(line.count(b'"') % 2 for line in lines)
 
@@ -240,7 +254,8 @@ def _has_open_quotes(block: TextBlock) -> bool:
 def _read_records(block: TextBlock) -> list[Any]:
     try:
         return [record for _, record, *_ in block.records(len(block.data))]
-    except InputError:  # the place begins or ends within a quoted field
+    except InputError:
+        # The sampled range starts or ends inside a quoted field.
         return []
 
 
@@ -251,7 +266,7 @@ def _describe_spellings(sample: FileSample, columns: Sequence[Fields]) -> Iterat
 
 
 def _find_other_spelling(samples: list[FileSample]) -> str:
-    """Return the first file that spells a name differently than an earlier one, or ""."""
+    """Return the first file that spells a column name differently from an earlier file, or ""."""
     known: dict[str, str] = {}
     for sample in samples:
         columns = sample.format.rows.columns
@@ -268,7 +283,7 @@ def _with_any_spelling(source: AnyInput) -> AnyInput:
 
 
 def _find_given_mark(sources: Sequence[AnyInput]) -> str:
-    """Return the mark that the user has named for the inputs; EITHER if they differ in that."""
+    """Return the decimal mark that the user specified for the inputs, or EITHER if they differ."""
     marks = set()
     for source in sources:
         if isinstance(source, FileInput):
@@ -280,7 +295,10 @@ def _find_given_mark(sources: Sequence[AnyInput]) -> str:
 
 
 def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
-    """Whether CSV in the ring, of which there is no sample, may well have decimal commas."""
+    """Return whether an input contains semicolon-separated CSV that is already stored in the DHT.
+
+    Such data is not sampled, but may well have decimal commas.
+    """
     splits = (split for one in sources if isinstance(one, RingInput) for split in one.splits)
     texts = (split for split in splits if isinstance(split, BlockText))
     return any(text.format.rows.separator.startswith(";") for text in texts)
@@ -289,7 +307,7 @@ def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
 def _choose_mark(
     samples: list[FileSample], columns: Sequence[Fields], findings: dict[str, str]
 ) -> str:
-    """Return the decimal mark for all files, and add to ``findings`` what is worth telling."""
+    """Return a common decimal mark for all files, and add messages about it to ``findings``."""
     places = [(sample, fields) for sample in samples for fields in columns]
     sampled = [_sample_column(sample, fields) for sample, fields in places]
     mark = choose_mark(sampled)
@@ -312,7 +330,10 @@ def _sample_column(sample: FileSample, fields: Fields) -> ColumnSample:
 
 
 def describe_mark(mark: str, column: ColumnSample) -> str:
-    """Name the marks with which a column is read; "" if it plainly has decimal points, or none."""
+    """Describe the decimal marks with which a column is read, for a notice to the user.
+
+    Returns "" if the column clearly has decimal points, or has no marks at all.
+    """
     signs = count_signs(column.texts)
     if mark == EITHER:
         both = "decimal points and commas" if signs.points else MARK_NAMES[","]

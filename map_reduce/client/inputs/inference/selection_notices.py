@@ -1,4 +1,4 @@
-"""Tells which sheet of a workbook, or which array of a JSON object, a job reads."""
+"""Reports which sheet of a workbook, or which array of a JSON object, a job reads."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from map_reduce.session.cluster import Session
 
 
 def tell_chosen_part(session: Session, files: FileInput) -> None:
-    """Tell what the reader chooses in the first file, unless that can be read only once."""
+    """Report the sheet or array that is selected in the first file, unless that file is a pipe."""
     if session.is_quiet or not files.paths or files.paths[0] in files.pipes:
         return
-    with suppress(InputError, OSError):  # the job reads the entire file and reports the error
+    # Ignore errors here, because the job reports them when it reads the entire file.
+    with suppress(InputError, OSError):
         with open_input(files.paths[0], files) as (_, whole, _):
             pass
         with closing(read_text_streams(whole)) as texts:

@@ -1,9 +1,9 @@
-"""Warns of input that looks like a table, but has rows that are not data.
+"""Warns about rows in a table that do not seem to be data.
 
-Tables made for people often have such rows: units below the names of columns, or totals at the end.
-They would be mapped like all others, and a sum would count its total again. No program can be
-sure about them, so the job only begins with a warning that says what to write. The check reads the
-first and last rows of the first files, which costs little.
+Tables that are meant for human readers often have such rows, for example units below the column
+names or totals at the end. They would be mapped like any other row, so a sum would include the
+total as well. Detection cannot be certain, so the job still runs, with a warning that explains how
+to skip the row. The check is cheap, because it reads only the first and last rows of a few files.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ INSPECTED_BYTES = 1 << 14
 ROWS_COMPARED = 10
 WORKBOOK_BYTES_MAX = 256 << 10
 SHEET_BYTES_MAX = 16 << 20
-"""The last row of a sheet is found only by reading all of it."""
+"""Maximum amount of a sheet to read. Finding its last row requires reading the entire sheet."""
 
-# Compiled when they are first used, since few scripts read tables.
+# These patterns are compiled on first use, since few scripts read tables.
 _is_number = partial(re.fullmatch, r"(?i)\W{0,3}\d[\d.,'\s]*(e[+-]?\d+)?\s*\W?")
 _is_figure = partial(re.fullmatch, r"[-+]?\d[-+\d.,:/ TZ]*")
 _is_year = partial(re.fullmatch, r"(19|20)\d\d")
@@ -47,7 +47,7 @@ _is_total = partial(
 
 
 def warn_of_non_data_rows(files: FileInput) -> None:
-    """Warn of the first row of a table that is not data, or of a JSON array read as lines."""
+    """Warn about the first table row that is not data, or about a JSON array read as JSON lines."""
     check = {"csv": _check_csv_rows, "json": _check_json_array, "workbook": _check_sheet_rows}.get(
         files.format.rows.kind
     )
@@ -56,14 +56,15 @@ def warn_of_non_data_rows(files: FileInput) -> None:
     for path in files.paths[:FILES_MAX]:
         if path in files.pipes or path in files.stored:
             continue
-        with suppress(InputError, OSError):  # the job reads the entire file and reports the error
+        # Ignore errors here, because the job reports them when it reads the entire file.
+        with suppress(InputError, OSError):
             if text := check(path, files):
                 warn(text)
                 return
 
 
 def _check_json_array(path: str, files: FileInput) -> str:
-    """Return the warning about a file whose only line is an array of objects, or ""."""
+    """Return a warning if the file's only line is a JSON array of objects, or "" otherwise."""
     with local.open_file(path) as file:
         data = file.read_at(0, INSPECTED_BYTES).removeprefix(codecs.BOM_UTF8).strip()
     if not re.match(rb"\[\s*\{", data) or b"\n" in data:
@@ -75,7 +76,7 @@ def _check_json_array(path: str, files: FileInput) -> str:
 
 
 def _check_csv_rows(path: str, files: FileInput) -> str:
-    """Return the warning about a row of this file that is not data, or ""."""
+    """Return a warning if a row of this CSV file does not seem to be data, or "" otherwise."""
     status = stat_file(path)
     size = status.st_size
     whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, files.format)
@@ -115,7 +116,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
 
 
 def _check_sheet_rows(path: str, files: FileInput) -> str:
-    """Return the warning about a row of totals in a small workbook, or ""."""
+    """Return a warning if a small workbook ends with a row of totals, or "" otherwise."""
     with text_splits.open_input(path, files) as (_, whole, _):
         if whole.end > WORKBOOK_BYTES_MAX:
             return ""
@@ -130,7 +131,7 @@ def _check_sheet_rows(path: str, files: FileInput) -> str:
 
 
 def _check_total(last: list[str], columns: Sequence[str], path: str) -> str:
-    """Return the warning about a last row that is the total of the others, or ""."""
+    """Return a warning if the last row seems to be the total of the others, or "" otherwise."""
     total = next((index for index, cell in enumerate(last) if _is_total(cell.strip(" :"))), None)
     if total is None or not any(map(_is_number, last)):
         return ""
@@ -151,7 +152,7 @@ def _casefold(cells: Sequence[str]) -> list[str]:
 
 
 def _numeric_columns(rows: list[list[str]]) -> list[bool]:
-    """For each column, whether it has numbers."""
+    """Return, for each column, whether it contains numbers and nothing else but empty cells."""
     return [
         any(cells) and all(not cell or _is_number(cell) for cell in cells)
         for cells in zip(*rows, strict=False)
@@ -159,7 +160,10 @@ def _numeric_columns(rows: list[list[str]]) -> list[bool]:
 
 
 def _is_data(names: Sequence[str], rows: list[list[str]]) -> bool:
-    """Whether the names look like the numbers below them. Years and 0, 1, 2… can be names."""
+    """Return whether the column names look like the numbers in the rows below them.
+
+    Years and the sequence 0, 1, 2… are accepted as column names.
+    """
     if not any(names) or [*names] == [str(number) for number in range(len(names))]:
         return False
     alike = [
@@ -175,12 +179,13 @@ def _digit_pattern(cell: str) -> str:
 
 
 def _has_names(first: list[str], others: list[list[str]]) -> bool:
-    """Whether all cells of this row are filled, and none has a number, as some others have."""
+    """Return whether ``first`` looks like a header: all text, above at least one numeric column."""
     return all(first) and not any(map(_is_number, first)) and any(_numeric_columns(others))
 
 
 def _has_units(first: list[str], others: list[list[str]]) -> bool:
-    """Whether this row has words in columns of numbers, and nothing else."""
+    """Return whether ``first`` looks like a row of units, with words only in the numeric
+    columns."""
     numeric = _numeric_columns(others)
     words = [cell for cell, is_number in zip(first, numeric, strict=True) if is_number and cell]
     others_empty = not any(
@@ -192,7 +197,8 @@ def _has_units(first: list[str], others: list[list[str]]) -> bool:
 def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     """Return the last row of a file that is longer than its first ``block``."""
     start = whole.end - INSPECTED_BYTES
-    start -= start % 4  # a character has up to four bytes
+    # Align the offset, because a character is up to four bytes wide.
+    start -= start % 4
     with local.open_file(whole.path) as file:
         data = file.read_at(start, INSPECTED_BYTES + 4)
     cut = line_endings.line_ends(block.format).first(data)

@@ -1,7 +1,7 @@
-"""Turns files that were given only by their paths into ``Csv``, ``JsonLines`` or another table.
+"""Converts bare file paths to ``Csv``, ``JsonLines`` or another table input.
 
-It is used where columns are asked for by name, which plain lines do not have. This module reads the
-beginnings of the files, and ``readers/detection/`` says what they are.
+This is needed if a job selects columns by name, because plain lines have no columns. This module
+reads the start of each file, and ``readers/detection/`` identifies the format.
 """
 
 from __future__ import annotations
@@ -26,13 +26,15 @@ from map_reduce.util.user_warnings import no_warnings
 
 
 def as_table(data: Any, columns: Collection[str] = ()) -> Any:
-    """Return paths or plain ``Files`` as ``Csv``, ``JsonLines``, ``JsonArray``, ``Excel`` or
-    ``Parquet``; any other input unchanged. Takes nothing from a pipe.
+    """Convert paths or plain ``Files`` to a table input of the detected format.
+
+    The result is a ``Csv``, ``JsonLines``, ``JsonArray``, ``Excel`` or ``Parquet``. Any other input
+    is returned unchanged. So are unreadable files, so that the job reports their errors. No data is
+    consumed from a pipe.
 
     Args:
-        columns: the names that are asked for. A JSON object that has them is itself a row.
-
-    Files that cannot be read are returned unchanged, so that the job reports them.
+        columns: the column names that the job selects. A JSON object with these keys is treated as
+            a row itself.
     """
     if isinstance(data, list | tuple) and any(isinstance(part, Files) for part in data):
         return [as_table(part, columns) for part in data]
@@ -40,7 +42,8 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
     if files is None:
         return data
     try:
-        with no_warnings():  # the job lists the files again
+        # Suppress warnings, because the job lists the files again.
+        with no_warnings():
             format = _detect(files, columns)
     except (InputError, OSError):
         return data
@@ -49,7 +52,8 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
     arguments: dict[str, Any] = {"storage_options": files.storage_options}
     if format not in ("parquet", "excel"):
         arguments |= {"errors": files.errors, "members": files.members}
-        if files.encoding != Files.encoding:  # otherwise that of CSV is recognised
+        # Pass only a non-default encoding, so that ``Csv`` can otherwise detect the encoding.
+        if files.encoding != Files.encoding:
             arguments["encoding"] = files.encoding
     table = INPUT_FORMATS.get(format, TableOfAnyKind)(*files.paths, **arguments)
     object.__setattr__(table, "_found_format", format)
@@ -57,11 +61,15 @@ def as_table(data: Any, columns: Collection[str] = ()) -> Any:
 
 
 def as_binary_table(data: Any, format: str) -> Any:
-    """Return paths as files of the format that their ending names, unless the first one is text."""
+    """Convert paths to an input of the binary ``format`` that their file extension indicates.
+
+    The paths are returned unchanged if the first file turns out to have a different format.
+    """
     files = _as_files(data)
     if files is None:
         return data
-    with no_warnings(), suppress(InputError, OSError):  # a folder, or the job reports it
+    # An error means either that the path is a table's folder, or that the job will report it.
+    with no_warnings(), suppress(InputError, OSError):
         listed = describe_input(files, skip_unreadable=True)
         assert isinstance(listed, FileInput)
         with closing(_detect_each(listed, ())) as detected:
@@ -82,13 +90,15 @@ def _as_files(data: Any) -> Files | None:
 
 
 def _detect(files: Files, columns: Collection[str]) -> str:
-    """Return a name in ``INPUT_FORMATS``, or "" if the files can be read only once."""
+    """Return the files' format as a key of ``INPUT_FORMATS``, or "" if they can be read only
+    once."""
     named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0])) if files.paths else ""
     if named not in ("", "json", "jsonl"):
         return named
     try:
         listed = describe_input(files, skip_unreadable=True)
-    except InputUnreadableError:  # perhaps the folder of a table
+    except InputUnreadableError:
+        # The path may be the folder of a Parquet table.
         describe_input(Parquet(*files.paths, storage_options=files.storage_options))
         return "parquet"
     assert isinstance(listed, FileInput)
@@ -99,7 +109,7 @@ def _detect(files: Files, columns: Collection[str]) -> str:
 def _detect_each(
     listed: FileInput, columns: Collection[str]
 ) -> Generator[tuple[str, str], None, None]:
-    """Yield the path and format of each file or member that is not empty; "" for a pipe."""
+    """Yield the path and format of each non-empty file or archive member. A pipe's format is ""."""
     for path in listed.paths:
         if path in listed.pipes:
             yield path, ""
@@ -116,5 +126,7 @@ def _detect_each(
                 data = b"".join(piece for piece, _ in islice(text.pieces, 2))
                 if beginning := data.decode(text.format.encoding, "replace").strip():
                     yield text.path, format_of_text(beginning, text.path, columns)
-                    if len(data) >= DETECTION_BYTES:  # it is no note, and long to pass over
+                    # Stop at a large file. It is unlikely to be just a README, and skipping it
+                    # could be slow.
+                    if len(data) >= DETECTION_BYTES:
                         return

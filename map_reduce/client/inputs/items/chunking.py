@@ -1,14 +1,15 @@
-"""Cuts the items of a list or iterator into chunks that are each worth a task.
+"""Divides the items of a list or iterator into chunks that are each large enough for a task.
 
 The smallest chunk has ``ITEMS_PER_CHUNK`` items. Chunks grow with the input, up to about
-``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets one to five tasks. If the
-input's length is known, the chunks have equal sizes, except for the last ones (``LAST_SHARES``);
-otherwise each has twice the items of the previous one. In a job that begins small
-(``client/pipeline/planning/small_start.py``), a short list has only a few chunks on any number of
-slots.
+``CHUNK_BYTES_TARGET`` of pickled items, so that each slot gets one to five tasks. If the input's
+length is known, all chunks have the same size, except for the last ones (``LAST_SHARES``).
+Otherwise each chunk has twice as many items as the previous one. In a job that starts with few
+tasks (``client/pipeline/planning/small_start.py``), a short list gets only a few chunks, regardless
+of the number of slots.
 
-A few small items are one task, which also reduces: usually it is over before a second task could
-begin. If not, it gives items back, and others map them (``scheduling/jobs/scheduler.py``).
+A few small items form a single task, which also does the reducing. It usually finishes before a
+second task could start. If not, it hands items back for other tasks to map
+(``scheduling/jobs/scheduler.py``).
 """
 
 from __future__ import annotations
@@ -27,67 +28,80 @@ from map_reduce.server.configs import ITEMS_PER_CHUNK
 from map_reduce.shipping.items import pickle_items
 
 TASKS_PER_SLOT = 4
-"""Tasks for each slot if the input's length is known and its size allows it."""
+"""Number of tasks per slot, if the input's length is known and its size permits."""
 
 SMALL_START_ITEMS = 1 << 15
-"""A job that begins small gets a task for this many items, and at least two tasks. That many quick
-items take about as long as a worker needs to join the job."""
+"""Number of items per task in a job that starts with few tasks. There are at least two tasks.
+
+This many fast items take about as long as a worker needs to join the job.
+"""
 
 MANY_RECORDS = 256
-"""If a slot has fewer items, they may be slow, and it gets ``TASKS_PER_SLOT`` chunks."""
+"""With fewer items per slot than this, items may be slow, so a slot gets ``TASKS_PER_SLOT`` chunks.
+"""
 
 FEW_CHUNKS = 40
-"""This many chunks cost little, although each is a block and a task."""
+"""Number of chunks whose overhead is negligible, although each needs a block and a task."""
 
 WORTHWHILE_CHUNK_ITEMS = 8192
-"""If there would be more than ``FEW_CHUNKS``, a slot gets only one chunk for this many items. They
-take a few seconds at most, or else they are heavy and are divided while the job runs."""
+"""Number of items per chunk if a job would otherwise have more than ``FEW_CHUNKS`` chunks.
+
+This many items take a few seconds at most. If they are slower, their task is divided while the job
+runs.
+"""
 
 SINGLE_TASK_CHUNKS = 8
-"""Up to this many of the smallest chunks are one task if the items are small."""
+"""Maximum number of minimum-size chunks that are merged into a single task if the items are small.
+"""
 
 SINGLE_TASK_BYTES_MAX = 64 << 10
-"""The approximate size limit of such a task."""
+"""Approximate size limit for the items of an input that is merged into a single task."""
 
 CHUNK_BYTES_TARGET = 4 << 20
 
 CHUNK_BYTES_MAX = 64 << 20
-"""A larger chunk is halved, down to single items."""
+"""Maximum size of a pickled chunk. A larger chunk is halved repeatedly, down to single items."""
 
 LAST_SHARES = (4, 2, 1)
-"""Slots never work at the same speed, so some wait while others map their last split. To shorten
-that wait, each slot's last two splits are a half and a quarter as long as the others."""
+"""Relative sizes of a slot's regular, second-to-last and last splits.
+
+Slots never run at exactly the same speed, so some are idle while others map their last split.
+Shorter splits at the end reduce this idle time.
+"""
 
 SINGLE_ITEMS = 32
-"""If results stream, this many items at the start each get their own task."""
+"""Number of initial items that each get their own task if the results are streamed."""
 
 _UNMEASURED_ITEMS_MAX = 1024
-"""The most items in the first chunk, because their size is not known yet."""
+"""Maximum number of items in the first chunk, which is built before their size is known."""
 
 
 def find_length(data: Any) -> int | None:
-    """Return the number of items, or None if the data cannot tell it.
+    """Return the number of items in ``data``, or None if it is unknown.
 
-    Having ``__len__`` is not enough. It fails for a generator in tqdm, for a data loader over a
-    stream, and for a range that is longer than any index, yet a loop over each of them works.
-    The results of ``server.map`` are not ``Sized``: they are cut and cached as a generator is.
+    Having ``__len__`` is not enough. It raises for a generator wrapped in tqdm, for a data loader
+    over a stream, and for a range that is longer than any index, although all of these can be
+    iterated. The results of ``server.map`` are not ``Sized``, so they are chunked and cached like a
+    generator.
     """
     try:
         return len(data) if isinstance(data, Sized) else None
-    except Exception:  # noqa: BLE001  each library raises an error of its own choice
+    except Exception:  # noqa: BLE001  each library raises a different exception type
         return None
 
 
 def keeps_its_items(items: Iterable[Any]) -> bool:
-    """Whether this is a list or another collection, which changes no item that it has yielded."""
+    """Return whether ``items`` is a standard collection, whose iterator never mutates its items."""
     return isinstance(items, Sized) and type(items).__module__ in ("builtins", "collections")
 
 
 def stable_items(
     *inputs: Iterable[Any], read: Callable[[Any], Iterator[Any]] = iter
 ) -> Iterator[Any]:
-    """Return the items, zipped if there are several inputs, in a form from which ``restore`` gets
-    them as they were yielded."""
+    """Return an iterator over the items, which are zipped if there are several inputs.
+
+    Items that could change are wrapped in snapshots. ``restore`` returns them as they were yielded.
+    """
     if all(map(keeps_its_items, inputs)):
         return read(inputs[0]) if len(inputs) == 1 else zip(*map(read, inputs), strict=False)
     from map_reduce.client.inputs.items.snapshots import ZippedItems, take_snapshots
@@ -97,8 +111,10 @@ def stable_items(
 
 
 def tapered_shares(pieces: int, slots: int) -> list[int]:
-    """Return the relative sizes of a job's last splits, about ``pieces`` of them, so that all slots
-    end at about the same time."""
+    """Return the relative sizes of about ``pieces`` splits at the end of a job.
+
+    The last splits are shorter, so that all slots finish at about the same time.
+    """
     rounds = round(pieces / slots)
     if slots == 1 or rounds < 2:
         return [1] * pieces
@@ -107,8 +123,7 @@ def tapered_shares(pieces: int, slots: int) -> list[int]:
 
 
 def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
-    """Return the number of items in each chunk, if their bytes are no limit. The last chunk can
-    have fewer."""
+    """Return the number of items in each chunk, ignoring byte limits. The last can have fewer."""
     per_slot = TASKS_PER_SLOT
     share = length // slots
     if share >= MANY_RECORDS:
@@ -126,15 +141,16 @@ def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
 def item_chunks(
     items: ItemInput, slots: int, items_per_chunk: int = ITEMS_PER_CHUNK
 ) -> Iterator[InlineItems]:
-    """Yield the items in order, in pickled chunks; reads from ``items`` only as far as needed.
+    """Yield the items in order as pickled chunks, reading the input lazily.
 
     Args:
-        items: read only once.
-        slots: number in the whole cluster.
-        items_per_chunk: fewest items of a chunk, unless they are too large or too few.
+        items: the input, which is iterated only once.
+        slots: the number of slots in the entire cluster.
+        items_per_chunk: the minimum number of items per chunk, unless they are too large or too
+            few.
 
     Raises:
-        InputTypeError: an item does not pickle; the message has its number or key.
+        InputTypeError: an item cannot be pickled. The message gives its index or key.
         Exception: any exception that the user's iterable raises.
     """
     take = batch_reader(items)
@@ -175,7 +191,7 @@ def item_chunks(
 
 
 def _first_sizes(usual: int) -> list[int]:
-    """Return the sizes of the first chunks whose results stream: single items, then ever more."""
+    """Return the first chunk sizes of a job that streams results: single items, then growing."""
     return [1] * SINGLE_ITEMS + [4**power for power in range(1, usual.bit_length() // 2)]
 
 
@@ -186,7 +202,7 @@ def _round_up(count: int, multiple: int) -> int:
 def _extend_if_small(
     first: Sequence[Any], take: Callable[[int], Sequence[Any]], single_task_items: int, keyed: bool
 ) -> Sequence[Any]:
-    """If the first items are small, return them with the next ones, up to the size of one task."""
+    """Extend the first batch to at most ``single_task_items`` items, if its items are small."""
     size_bytes = len(_pickle_restored(first, 0, keyed))
     if size_bytes * single_task_items > SINGLE_TASK_BYTES_MAX * len(first):
         return first
@@ -195,8 +211,9 @@ def _extend_if_small(
 
 
 def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
-    """Return a function that takes the next ``count`` records, for :func:`pickle_chunks`."""
-    if isinstance(items.records, DataFrameRows):  # it is sent by columns
+    """Return a function that reads the next ``count`` records, for :func:`pickle_chunks`."""
+    # Slice a data frame instead of iterating over it, because it is serialized by column.
+    if isinstance(items.records, DataFrameRows):
         rows = items.records
         starts = [0]
 
@@ -211,19 +228,21 @@ def batch_reader(items: ItemInput) -> Callable[[int], Sequence[Any]]:
 
 
 def pickle_chunks(batch: Sequence[Any], first_index: int, keyed: bool) -> Iterator[InlineItems]:
-    """Yield the items as one chunk, or as several if they are too large for one."""
+    """Pickle the items and yield them as one chunk, or as several if they are too large for one."""
     data = _pickle_restored(batch, first_index, keyed)
     if len(data) <= CHUNK_BYTES_MAX or len(batch) == 1:
         yield InlineItems(data, len(batch), first_index, keyed)
         return
-    del data  # each half is pickled separately
+    # Free the large pickle, since each half is pickled separately.
+    del data
     half = len(batch) // 2
     yield from pickle_chunks(batch[:half], first_index, keyed)
     yield from pickle_chunks(batch[half:], first_index + half, keyed)
 
 
 def _pickle_restored(batch: Sequence[Any], first_index: int, keyed: bool) -> bytes:
-    if f"{__package__}.snapshots" in sys.modules:  # a job over a list does not load it
+    # Snapshots can only exist if their module is loaded. A job over a list never imports it.
+    if f"{__package__}.snapshots" in sys.modules:
         from map_reduce.client.inputs.items.snapshots import restore
 
         batch = restore(batch)

@@ -1,4 +1,4 @@
-"""Tells how many calls the iterables of ``server.map`` lead to."""
+"""Determines the number of calls that ``server.map`` makes for its iterables."""
 
 from __future__ import annotations
 
@@ -10,17 +10,20 @@ from map_reduce.errors import InputTypeError
 
 
 def has_exact_length(data: Any) -> bool:
-    """Whether a loop over it is sure to yield ``len`` items, as for a list or an array. A data
-    frame, for example, counts its rows but yields its columns."""
+    """Return whether iterating over ``data`` is certain to yield ``len(data)`` items.
+
+    This holds for lists and arrays. A data frame, in contrast, counts its rows but yields its
+    columns.
+    """
     is_array = hasattr(type(data), "dtype") and hasattr(type(data), "shape")
     return (is_array or keeps_its_items(data)) and find_length(data) is not None
 
 
 def count_items(iterables: Sequence[Iterable[Any]]) -> int | None:
-    """Return the number of calls that ``server.map`` makes, if it is known.
+    """Return the number of calls that ``server.map`` will make, or None if it is unknown.
 
     Raises:
-        InputTypeError: there is no iterable, or an argument is not one.
+        InputTypeError: no iterable was passed, or an argument is not iterable.
     """
     if not iterables:
         raise InputTypeError("map needs the items after the function: server.map(function, items)")

@@ -1,20 +1,21 @@
-"""Keeps each item of an iterator as it was when it was yielded.
+"""Preserves the state that each item of an iterator had when it was yielded.
 
-A ``for`` loop is done with an item before it asks for the next one. So an iterator can fill the
-same list again and again, change settings that its items share, or give groups that end when the
-next one begins (``itertools.groupby``). Here many items are taken before they are pickled together.
+A ``for`` loop finishes with an item before it requests the next one. So an iterator can refill the
+same list, mutate settings that its items share, or yield groups that become invalid when the next
+group starts (``itertools.groupby``). This library, however, reads many items before it pickles
+them.
 
-:func:`take_snapshots` therefore wraps mutable items as they come, and :func:`restore` unwraps them
-just before they are sent. Only an item that differs from its snapshot is replaced with a copy,
-because a copy runs the user's unpickling code, and lacks the identity of markers::
+:func:`take_snapshots` therefore wraps mutable items as they are yielded, and :func:`restore`
+unwraps them just before they are sent. An item is replaced with a copy only if it differs from its
+snapshot, because copying runs the user's unpickling code and loses the identity of sentinels::
 
-    immutable                         passes as it is
-    a short list or dict of these     is copied at once
-    with an iterator inside           is copied at once, which reads that iterator
-    any other                         is pickled at once, and compared when it is sent
+    immutable                          passed through unchanged
+    short list or dict of immutables   copied immediately
+    contains an iterator               copied immediately, which consumes that iterator
+    anything else                      pickled immediately, and compared when it is sent
 
-An object that several large items share is a *part*. It has one snapshot for as long as it stays
-the same, so that it takes memory only once.
+An object that several large items share is called a *part*. It has a single snapshot for as long as
+it remains unchanged, so that it takes up memory only once.
 """
 
 from __future__ import annotations
@@ -36,20 +37,23 @@ from map_reduce.util.native import kinds_of
 from map_reduce.util.user_warnings import warn
 
 FIRST_ITEMS = 16
-"""This many items take no shortcut, because ``stable/chunk_meter.py`` needs their snapshots."""
+"""Number of initial items that skip the fast paths: ``stable/chunk_meter.py`` needs snapshots."""
 
 SHORT_LENGTH_MAX = 64
-"""A longer list, tuple or dict can be a part."""
+"""Maximum length of a short list, tuple or dict. A longer one can be a shared part."""
 
 SMALL_BYTES_MAX = 4 << 10
-"""An item with a larger pickle can have parts."""
+"""Maximum pickle size of a small item. A larger item can contain shared parts."""
 
 COMPARED_BYTES_MAX = 32 << 20
-"""Comparing a large table for each of a million items would take days. So a large part that has
-never changed is compared only once for each batch after this many bytes. A change then warns."""
+"""Number of bytes after which a shared part that never changed is compared only once per batch.
+
+Comparing a large table for each of a million items would take days. A change after this limit
+causes a warning.
+"""
 
 REPEATED_BYTES_MAX = 64 << 10
-"""If a batch has the same item several times, each call gets its own copy, up to this size."""
+"""Maximum size of an item that is copied for each call if it occurs several times in a batch."""
 
 _CONTAINERS = (tuple, dict, list)
 _NEVER_PARTS = ATOMS - {str, bytes} | {slice}
@@ -58,21 +62,22 @@ _DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType)
 
 
 class ZippedItems(tuple[Any, ...]):
-    """One item or snapshot from each of several inputs."""
+    """A tuple with one item or snapshot from each of several inputs."""
 
     __slots__ = ()
 
 
 class ItemSnapshot:
-    """An object and its pickle, for this process.
+    """An object together with a pickle of its state. The pickle is only valid in this process.
 
     Args:
-        find_part: returns the snapshot of the part that contains an object, if there is one.
+        find_part: returns the snapshot of the shared part that contains a given object, if any.
 
     Attributes:
-        data: the pickle; empty if the object does not pickle.
-        referred_to: the objects that the pickle only names, by their ids.
-        parts: for those of them that are in a part, its snapshot.
+        data: the pickle, or empty if the object cannot be pickled.
+        referred_to: the objects that are pickled by reference, by id.
+        parts: for each object in ``referred_to`` that belongs to a shared part, that part's
+            snapshot.
         contents: the pickler's memo, if the pickle is large.
     """
 
@@ -100,12 +105,13 @@ class ItemSnapshot:
             self.contents = pickler.memo.copy()
 
     def has_changed(self) -> bool:
-        """Whether the object differs from its pickle, apart from the contents of its parts."""
+        """Return whether the object differs from its pickle, ignoring the contents of shared
+        parts."""
         now = ItemSnapshot(self.value, lambda value: self.parts.get(id(value)))
         return bool(self.data) and now.data != self.data
 
     def load(self, load_part: Callable[[ItemSnapshot], dict[int, Any]]) -> tuple[Any, Any]:
-        """Return a copy, and the unpickler's memo."""
+        """Unpickle the snapshot, and return the copy together with the unpickler's memo."""
         loader = _Loader(io.BytesIO(self.data))
         copies = {key: copy[key] for key, part in self.parts.items() if (copy := load_part(part))}
         loader.referred_to = self.referred_to | copies
@@ -113,10 +119,12 @@ class ItemSnapshot:
 
 
 def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
-    """Yield each item, a copy of it, or its :class:`ItemSnapshot`."""
+    """Yield each item of ``source`` unchanged, as a copy, or wrapped in an
+    :class:`ItemSnapshot`."""
     recorder = _Recorder()
     constants = {ItemSnapshot, *ATOMS}
-    source = chain(source)  # it asks for no item after the end
+    # chain() ensures that the source is not advanced again after it is exhausted.
+    source = chain(source)
     for item in islice(source, FIRST_ITEMS):
         yield item if type(item) in constants else recorder.take(item)
     for item in source:
@@ -135,24 +143,28 @@ def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
 
 
 def _is_immutable(value: Any, constants: set[Any]) -> bool:
-    """Also adds to ``constants`` the types whose objects are all immutable."""
+    """Return whether a value is immutable, and add any always-immutable type to ``constants``."""
     kind: Any = type(value)
     if issubclass(kind, tuple) and not kind.__dictoffset__ and len(value) <= SHORT_LENGTH_MAX:
         return all(type(part) in constants or _is_immutable(part, constants) for part in value)
     package = str(kind.__module__).partition(".")[0]
-    is_scalar = package == "numpy" and kind.__name__ not in ("void", "record")  # these are views
+    # NumPy's void and record scalars are views of an array, so they can change.
+    is_scalar = package == "numpy" and kind.__name__ not in ("void", "record")
     if (is_scalar or package in _VALUE_MODULES) and kind.__hash__ not in (None, object.__hash__):
         constants.add(kind)
     return kind in constants
 
 
 def has_snapshot(item: Any) -> bool:
-    """Whether the iterator must stand still while this item is restored and sent."""
+    """Return whether the item is or contains a snapshot.
+
+    If so, its iterator must not advance while the item is being restored and sent.
+    """
     return ItemSnapshot in map(type, item if type(item) is ZippedItems else [item])
 
 
 def restore(items: Sequence[Any]) -> Sequence[Any]:
-    """Return the items as they were yielded. They stay so until their iterator goes on."""
+    """Return the items in the state they were yielded in, valid until their iterator advances."""
     kinds = kinds_of(items) if type(items) is list else ()
     if ZippedItems in kinds:
         return [*zip(*(restore([*column]) for column in zip(*items, strict=True)), strict=True)]
@@ -174,7 +186,7 @@ def restore(items: Sequence[Any]) -> Sequence[Any]:
 
 
 def _load_part(part: ItemSnapshot) -> dict[int, Any]:
-    """Return copies of a part's objects by the ids of these, or nothing if it needs no copy."""
+    """Return copies of a shared part's objects by original id, or {} if no copy is needed."""
     if not (part.is_part and part.has_changed()):
         return {}
     if part.compared_bytes > COMPARED_BYTES_MAX:
@@ -189,14 +201,15 @@ def _load_part(part: ItemSnapshot) -> dict[int, Any]:
 
 
 class _Recorder:
-    """Takes the snapshots of one iterator, and finds the parts that its items share."""
+    """Takes snapshots of one iterator's items, and detects the objects that the items share."""
 
     def __init__(self) -> None:
         self._owners: WeakValueDictionary[int, ItemSnapshot] = WeakValueDictionary()
-        self._current: set[ItemSnapshot] = set()  # the parts that were compared for this item
+        # The shared parts that have already been compared for the current item.
+        self._current: set[ItemSnapshot] = set()
 
     def take(self, item: Any) -> Any:
-        """Return the item's snapshot, or a copy if that has used up an iterator in it."""
+        """Return a snapshot of the item, or a copy if pickling consumed an iterator inside it."""
         self._current.clear()
         snapshot = self._note(ItemSnapshot(item, self._find_part))
         is_used_up = snapshot.has_iterators and snapshot.data
@@ -225,7 +238,10 @@ class _Recorder:
 
 
 def _can_be_part(value: Any) -> bool:
-    """Short containers are none, so that settings beside a large object are always compared."""
+    """Return whether an object can be tracked as a part that several items share.
+
+    Short containers cannot, so that settings stored next to a large object are always compared.
+    """
     kind: Any = type(value)
     if kind is str or kind is bytes:
         return len(value) > SMALL_BYTES_MAX
@@ -234,10 +250,14 @@ def _can_be_part(value: Any) -> bool:
 
 @lru_cache(maxsize=1024)
 def _is_referred_to(kind: Any) -> bool:
-    """Whether objects of this type need no copy, or pickle alone cannot make one."""
+    """Return whether snapshots refer to objects of this type instead of pickling them.
+
+    This applies to objects that need no copy, and to objects that plain pickle cannot copy.
+    """
     if is_pickled_as_list(kind):
         return False
-    # All arrays or frames share these, so each would be tried as a part.
+    # All arrays or data frames share these objects, so each would otherwise be tested as a shared
+    # part.
     if kind.__module__ == "numpy.dtypes" or kind.__name__ == "cython_function_or_method":
         return True
     is_special = is_manager_proxy(kind) or find_cloudpickle_reducer(kind) is not None
@@ -250,16 +270,18 @@ class _Pickler(pickle.Pickler):
 
     def persistent_id(self, value: Any) -> int | None:
         kind: Any = type(value)
-        # pickle asks for each number and each text, so these get their answer without a call.
+        # Pickle calls this method for every number and string, so handle them without a further
+        # call.
         if (kind is str and len(value) <= SMALL_BYTES_MAX) or kind in _NEVER_PARTS:
             return None
         if not _can_be_part(value):
             return None
-        if not (_is_referred_to(kind) or is_writable_memmap(value)):  # workers write to these
+        # A writable memory map is kept by reference, because workers write to it.
+        if not (_is_referred_to(kind) or is_writable_memmap(value)):
             if (part := self.find_part(value)) is None:
                 return None
             self.snapshot.parts[id(value)] = part
-        # Each access makes a new bound method, but with the same hash.
+        # Each attribute access creates a new bound method, which has a new id but the same hash.
         key = hash(value) if kind in (MethodType, BuiltinFunctionType) else id(value)
         self.snapshot.referred_to[key] = value
         return key
