@@ -359,9 +359,10 @@ class InputSplitter:
         session = self._session
         check = self._counter
         members = session.with_retries(session.listed_members)
-        asked = zip(members, map_at_once(partial(self._ask_for, stamps), members), strict=True)
-        answers = {member: seen for member, seen in asked if seen is not None}
-        seeing = {at for at, seen in answers.items() if seen.all_seen or seen.on_other_device}
+        responses = map_at_once(partial(self._ask_for, stamps), members)
+        queried = zip(members, responses, strict=True)
+        answers = {member: seen for member, seen in queried if seen is not None}
+        seeing = {node for node, seen in answers.items() if seen.all_seen or seen.on_other_device}
         readers = tuple(member for member in self._readers or members if member in seeing)
         are_all = all(seen.all_seen for seen in answers.values())
         # Uploaded files have different cache keys. So with a cache, an unresponsive node must not
@@ -373,8 +374,8 @@ class InputSplitter:
             return FileReaders(reason="the engine's workers do not see it on the same device")
         from map_reduce.client.inputs.files import upload_policy
 
-        able = [*filter(check.can_run_job, answers)]
-        reason = upload_policy.find_reason_to_send(session, splits, able, readers)
+        eligible = [*filter(check.can_run_job, answers)]
+        reason = upload_policy.find_reason_to_send(session, splits, eligible, readers)
         if reason or self._stable or not (are_all or self._is_awaited):
             return FileReaders(reason=reason)
         return FileReaders(readers, are_all)

@@ -146,12 +146,12 @@ class FileSearch(ABC, Generic[File]):
                 f"a save is renaming its files in {redact_argument(folder or '.')!r}, or was "
                 "killed partway through"
             )
-            cure = "If it has ended, the next save into this folder repairs it"
-            # All of the leftovers, without any other file, are one complete set too.
+            hint = "If it has ended, the next save into this folder repairs it"
+            # If only the manifest's files were found, and all of them, they are a complete set too.
             if (found & leftovers and found != leftovers) or found != _below(folder, later):
-                raise HalfSavedError(f"{state}, so rows could be missing or repeated. {cure}")
+                raise HalfSavedError(f"{state}, so rows could be missing or repeated. {hint}")
             if leftovers:
-                self.warnings.append(f"{state}, so you get either the old or the new rows. {cure}")
+                self.warnings.append(f"{state}, so you get either the old or the new rows. {hint}")
         return files
 
     def walk(self) -> dict[str, File]:

@@ -168,6 +168,6 @@ def split_at_wildcard(pattern: str, wildcards: str, start: int) -> tuple[str, li
 
     The folder ends before the first wildcard at or after the index ``start``.
     """
-    places = (pattern.find(sign, start) for sign in wildcards)
-    end = pattern.rindex("/", 0, min((at for at in places if at >= 0), default=len(pattern)))
+    positions = (pattern.find(wildcard, start) for wildcard in wildcards)
+    end = pattern.rindex("/", 0, min((at for at in positions if at >= 0), default=len(pattern)))
     return pattern[:end], pattern[end + 1 :].split("/")

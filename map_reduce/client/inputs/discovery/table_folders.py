@@ -63,12 +63,12 @@ def table_files(
     ]
     others = [path for path in visible if not path.endswith(".parquet")]
     heads = dict(zip(others, read_heads(others), strict=True))
-    left_out = {
+    skipped = {
         path
         for path, head in heads.items()
         if _BACKUP_SUFFIX.search(path) or not (head is None or head.startswith(TABLE_MAGIC))
     }
-    data_files = [path for path in visible if path not in left_out]
+    data_files = [path for path in visible if path not in skipped]
     name = redact_argument(folder)
     if not data_files:
         raise InputMissingError(
@@ -76,7 +76,7 @@ def table_files(
             "(Arrow streams do not count: for a folder of save_to_disk, pass "
             "datasets.load_from_disk(folder))"
         )
-    if with_data := sorted(path[start:] for path in left_out if heads[path] != b""):
+    if with_data := sorted(path[start:] for path in skipped if heads[path] != b""):
         names = ", ".join(map(repr, with_data[:NAMES_SHOWN]))
         more = len(with_data) - NAMES_SHOWN
         warnings.append(
@@ -191,7 +191,7 @@ def list_inside(folder: str, paths: Iterable[str]) -> list[str]:
     return [path for path in paths if path.startswith(f"{folder}/")]
 
 
-def _versioned_error(table: str, kind: str, advice: str) -> InputUnreadableError:
+def _versioned_error(table: str, kind: str, hint: str) -> InputUnreadableError:
     return InputUnreadableError(
-        f"{table} is {kind} table, so its files also contain deleted rows. {advice}"
+        f"{table} is {kind} table, so its files also contain deleted rows. {hint}"
     )

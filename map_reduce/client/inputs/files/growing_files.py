@@ -70,8 +70,8 @@ def snapshot_file(path: str, file: OpenFile, format: TextFormat) -> tuple[FileTe
             format = replace(format, encoding=guess(stamp, changed_ns) or format.encoding)
     except OSError as error:
         raise unreadable_error(path, error) from error
-    ending = tail_checksum(last, status)
-    whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, format, ending)
+    checksum = tail_checksum(last, status)
+    whole = FileText(path, 0, size, 0, size, status.st_mtime_ns, format, checksum)
     return replace(whole, fingerprint=file_fingerprint(last, status)), stamp
 
 

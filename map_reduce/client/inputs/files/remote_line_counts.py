@@ -46,7 +46,8 @@ def count_on_nodes(
     while running or (waiting and free):
         try:
             if waiting and free:
-                member, batch = free.popleft(), waiting.popleft()
+                member = free.popleft()
+                batch = waiting.popleft()
                 work = CountWork(tuple(map(_without_columns, batch)))
                 running.append((member, batch, check.start_count(member, work)))
             else:

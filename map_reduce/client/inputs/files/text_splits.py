@@ -259,23 +259,25 @@ class FileCuts:
     ) -> list[FileText]:
         kind: Any = get_record_kind(self._files.format)
         remote_bytes = max(self._even_bytes, REMOTE_SPLIT_BYTES_MIN)
-        pieces = round(whole.end / (self._local_bytes if is_local else remote_bytes))
-        if pieces <= 1 or not (kind.is_cut or kind.is_scanned):
+        part_count = round(whole.end / (self._local_bytes if is_local else remote_bytes))
+        if part_count <= 1 or not (kind.is_cut or kind.is_scanned):
             return [whole] if whole.end or not kind.unit else []
-        pieces = max(pieces, round(whole.end / self._bytes_max))
+        part_count = max(part_count, round(whole.end / self._bytes_max))
         processes = round(self._slots * whole.end / self._size_bytes)
         if not is_local:
             processes = min(processes, whole.end // REMOTE_SPLIT_BYTES_MIN)
             if kind.is_table and self._files.begins_small:
-                # Each part fetches the footer, and each of its row groups from the beginning.
-                if self._files.skip_unreadable:  # damage costs the rest of a part, so no cut moves
-                    starts = kind.parts(file, whole, pieces, merges=True)
+                # Each part downloads the footer, and each of its row groups from the start.
+                if self._files.skip_unreadable:
+                    # Corrupt data causes the rest of a part to be skipped, so boundaries must not
+                    # move.
+                    starts = kind.parts(file, whole, part_count, merges=True)
                 else:
-                    pieces = max(1, processes, round(whole.end / self._bytes_max))
-                    starts = kind.parts(file, whole, pieces, whole_groups=True)
+                    part_count = max(1, processes, round(whole.end / self._bytes_max))
+                    starts = kind.parts(file, whole, part_count, whole_groups=True)
                 return _splits_from_starts(whole, starts, whole.format)
         is_last = is_local and number == len(self._files.paths) - 1
-        shares = tapered_shares(pieces, self._slots) if is_last else [1] * pieces
+        shares = tapered_shares(part_count, self._slots) if is_last else [1] * part_count
         return _cut_file(whole, file, shares, processes)
 
     @contextlib.contextmanager
@@ -331,28 +333,29 @@ def _cut_file(
     if not (kind.is_cut or kind.is_scanned):
         return [whole]
     if kind.is_table:
-        pieces = round(sum(shares) / shares[0])
-        return _splits_from_starts(whole, kind.parts(file, whole, pieces), whole.format)
+        part_count = round(sum(shares) / shares[0])
+        return _splits_from_starts(whole, kind.parts(file, whole, part_count), whole.format)
     try:
         first = file.read_at(0, DETECTION_BYTES)
-        packing = detect_packing(first, path)
-        if packing and packing not in FAST_COMPRESSIONS:
+        compression = detect_packing(first, path)
+        if compression and compression not in FAST_COMPRESSIONS:
             return [whole]
-        if packing == "zstd" and has_long_window(first):  # each part would need that memory
+        # Every part's reader would need memory for the entire zstd window.
+        if compression == "zstd" and has_long_window(first):
             return [whole]
-        if packing or kind.is_scanned:
-            return _split_by_scanning(whole, file, packing, processes)
+        if compression or kind.is_scanned:
+            return _split_by_scanning(whole, file, compression, processes)
         format, start, line = detect_format(first, whole.format, path)
         if get_record_kind(format).is_scanned:
-            return _split_by_scanning(whole, file, packing, processes)
+            return _split_by_scanning(whole, file, compression, processes)
         ends = line_ends(format)
         if ends.is_stateful:
             return [whole]
-        cuts = line_cuts(file, path, size, shares, ends, start)
+        offsets = line_cuts(file, path, size, shares, ends, start)
     except OSError as error:
         raise unreadable_error(path, error) from error
     head, *later = _splits_from_starts(
-        whole, [(start, line), *((at, 0) for at in cuts[1:])], format
+        whole, [(start, line), *((offset, 0) for offset in offsets[1:])], format
     )
     return [head, *(msgspec.structs.replace(part, is_numbered=False) for part in later)]
 
@@ -406,7 +409,7 @@ def _splits_from_starts(
 
 
 def _split_by_scanning(
-    whole: FileText, file: OpenFile | RemoteFile, packing: str, processes: int
+    whole: FileText, file: OpenFile | RemoteFile, compression: str, processes: int
 ) -> list[FileText]:
     """Divide the text of a compressed file or a JSON array into parts of about equal length.
 
@@ -431,7 +434,7 @@ def _split_by_scanning(
         return [whole]
     text_bytes = len(data) * whole.end // read if data else 0
     declared_bytes = 0
-    if packing == "gzip":
+    if compression == "gzip":
         declared_bytes = int.from_bytes(file.read_at(whole.end - 4, 4), "little")
     # The size in a gzip trailer is only correct for a single stream below 4 GiB, so use it only if
     # it is close to the estimate.
@@ -439,11 +442,15 @@ def _split_by_scanning(
         text_bytes = declared_bytes
     if text_bytes < parts:
         return [whole]
-    cuts = [text_bytes * part // parts for part in range(parts)]
-    shares = [whole.end * part // parts for part in range(parts + 1)]
+    text_offsets = [text_bytes * part // parts for part in range(parts)]
+    file_offsets = [whole.end * part // parts for part in range(parts + 1)]
     return [
-        msgspec.structs.replace(whole, start=start, end=end, text_start=cut, text_end=next_cut)
-        for start, end, cut, next_cut in zip(shares, shares[1:], cuts, [*cuts[1:], 0], strict=False)
+        msgspec.structs.replace(
+            whole, start=start, end=end, text_start=text_start, text_end=text_end
+        )
+        for start, end, text_start, text_end in zip(
+            file_offsets, file_offsets[1:], text_offsets, [*text_offsets[1:], 0], strict=False
+        )
     ]
 
 
@@ -556,9 +563,9 @@ def sample_blocks(
     is_line = get_record_kind(files.format).unit
     for path in files.paths[:: -(-len(files.paths) // places) or 1]:
         with open_input(path, files) as (file, whole, _):
-            share = max(1, round(places * whole.end / max(1, total)))
+            part_count = max(1, round(places * whole.end / max(1, total)))
             if is_line:
-                parts = _cut_file(whole, file, [1] * share) if whole.end else []
+                parts = _cut_file(whole, file, [1] * part_count) if whole.end else []
             else:
                 parts = [whole] if whole.end <= WHOLE_BYTES_MAX else []
         if _needs_count(parts, False) and not get_record_kind(parts[0].format).follows_lines:

@@ -86,8 +86,10 @@ class _SampledCells:
         """Infer the column's type from the sampled cells."""
         texts = {text for part in self._parts for text in part.texts}
         absent = NULL_TEXTS.union(missing)
-        signed = (text for text in texts if "," in text or "." in text)
-        has_words = any(text.strip("0123456789.,eE+- ") for text in signed if text not in absent)
+        with_marks = (text for text in texts if "," in text or "." in text)
+        has_words = any(
+            text.strip("0123456789.,eE+- ") for text in with_marks if text not in absent
+        )
         mark = given_mark or (UNKNOWN if has_words else choose_evident_mark(self._parts))
         has_lists = any(sample.format.rows.separator.startswith(",") for sample in self._samples)
         # In a comma-separated file, a cell such as "1,2" may well be a list of two numbers.

@@ -83,7 +83,8 @@ def choose_mark(columns: Sequence[ColumnSample]) -> str:
     shown = {"." for one in signs if one.points} | {"," for one in signs if one.commas}
     if len(shown) != 1 or mark in shown:
         return mark
-    [proved], proofs = shown, []
+    [proved] = shown
+    proofs = []
     for column, own in zip(columns, signs, strict=True):
         if own.doubtful and choose_evident_mark([column]) != proved:
             found = [text for text in column.texts.elements() if _is_proof(text)]
@@ -125,7 +126,9 @@ def choose_evident_mark(columns: Sequence[ColumnSample]) -> str:
     known = {mark for mark in marks if mark is not None}
     if known == {".", UNKNOWN}:
         return "."
-    return EITHER if len(known) > 1 else next(iter(known), UNKNOWN)
+    if len(known) > 1:
+        return EITHER
+    return next(iter(known), UNKNOWN)
 
 
 def _count_others(columns: Sequence[ColumnSample]) -> Counter[str]:

@@ -39,8 +39,8 @@ def tell_recognised(
     new = [text for text in findings if f"{path}: {text}" not in session.notices]
     if new and not session.is_quiet:
         session.notices.update(f"{path}: {text}" for text in new)
-        place = f"{path} and other files" if has_others else path
-        print_notice(f"recognised in {place}: {'; '.join(new)}")
+        location = f"{path} and other files" if has_others else path
+        print_notice(f"recognised in {location}: {'; '.join(new)}")
 
 
 def describe_format(files: FileInput) -> list[str]:

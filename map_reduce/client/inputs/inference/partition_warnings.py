@@ -180,8 +180,8 @@ def _read_own_columns(files: FileInput) -> Collection[str] | None:
                     from map_reduce.readers.tables.files import open_table
 
                     table = open_table(file, whole, ())
-                    noted = json.loads((table.metadata or {}).get(TYPES_KEY, b"[]"))
-                    return [*table.names, *(name for name, *_ in noted)]
+                    recorded = json.loads((table.metadata or {}).get(TYPES_KEY, b"[]"))
+                    return [*table.names, *(name for name, *_ in recorded)]
             with closing(read_text_streams(whole, BEGINNING_BYTES)) as texts:
                 for block in to_blocks(texts):
                     records = [record for _, record, *_ in block.records(len(block.data))]

@@ -166,13 +166,16 @@ def sample_files(files: FileInput, *, with_records: bool) -> Iterator[FileSample
     count = min(len(paths), REMOTE_FILES_MAX if files.stored else FILES_MAX)
     for index in range(count):
         path = paths[index * (len(paths) - 1) // max(1, count - 1)]
-        with suppress(InputError, OSError):  # the job reads the entire file and reports the error
-            places = -(-PLACES // count) if with_records else 0
-            yield from _sample_file(files, path, places, INFERRED_BYTES // count if infers else 0)
+        # Ignore errors here, because the job reports them when it reads the entire file.
+        with suppress(InputError, OSError):
+            positions = -(-PLACES // count) if with_records else 0
+            yield from _sample_file(
+                files, path, positions, INFERRED_BYTES // count if infers else 0
+            )
 
 
 def _sample_file(
-    files: FileInput, path: str, places: int, inferred_bytes: int
+    files: FileInput, path: str, positions: int, inferred_bytes: int
 ) -> Iterator[FileSample]:
     """Yield the sample of a file, or one sample per member if it is an archive.
 
@@ -201,30 +204,32 @@ def _sample_file(
     findings = describe_guesses(first.format)
     if isinstance(text.pieces, ConvertedText):
         findings += text.pieces.findings
-    pieces = [*own] if places else []
+    sampled = [*own] if positions else []
     ends = line_ends(first.format)
     # This is the offset up to which the file has been sampled so far.
     after = own[-1].start + len(own[-1].data)
     # Sampling at further positions requires a local file that is neither compressed nor converted.
     is_converted = first.packed or first.format.rows.kind == "items"
-    if whole and places and not (is_converted or path in files.stored) and after < whole.end:
-        starts = (whole.end * place // places - PLACE_BYTES for place in range(1, places + 1))
+    if whole and positions and not (is_converted or path in files.stored) and after < whole.end:
+        offsets = (whole.end * step // positions - PLACE_BYTES for step in range(1, positions + 1))
         with open_file(path) as file:
-            for place in starts:  # they do not overlap, so that no cell counts twice
-                # Begin at the place, or just before the end of the sample if that is later.
-                earliest = max(after - CODE_UNIT_BYTES, place, 0)
+            # The sampled ranges must not overlap, so that no cell is counted twice.
+            for offset in offsets:
+                # Start at the offset, or just before the end of the sample if that is later.
+                earliest = max(after - CODE_UNIT_BYTES, offset, 0)
                 # Round down: in UTF-16 and UTF-32, line ends are only found at aligned offsets. The
-                # read is one unit longer, so the last place still reaches the file's end.
+                # read is one unit longer, so that the last range still reaches the end of the file.
                 start = earliest // CODE_UNIT_BYTES * CODE_UNIT_BYTES
                 data = file.read_at(start, min(PLACE_BYTES + CODE_UNIT_BYTES, whole.end - start))
                 # Keep only whole lines that are not in the sample yet.
                 end = len(data) if start + len(data) == whole.end else ends.last(data)
                 skipped = after - start if start <= after else ends.first(data)
-                pieces.append(replace(first, data=data[skipped:end]))
+                sampled.append(replace(first, data=data[skipped:end]))
                 after = max(after, start + end)
-    if inferred_bytes:  # a place that begins inside a cell would make text of other columns
-        pieces[len(own) :] = [piece for piece in pieces[len(own) :] if not _has_open_quotes(piece)]
-    records = [record for piece in pieces for record in _read_records(piece)]
+    if inferred_bytes:
+        # A range that starts inside a quoted cell would make other columns look like text.
+        sampled[len(own) :] = [one for one in sampled[len(own) :] if not _has_open_quotes(one)]
+    records = [record for block in sampled for record in _read_records(block)]
     yield FileSample(first.path, first.format, records, findings)
     for member in members:
         records = [record for block in member for record in _read_records(block)]
@@ -237,11 +242,12 @@ def _read_blocks(
     """Read blocks until their total size reaches ``size_bytes``, and return them grouped by
     path."""
     blocks = {first.path: [first]}
-    left = size_bytes - len(first.data)
-    with suppress(InputError):  # the job reports it
-        while left > 0 and len(blocks) < FILES_MAX and (block := next(rest, None)):
+    remaining = size_bytes - len(first.data)
+    # Ignore errors here, because the job reports them when it reads the file.
+    with suppress(InputError):
+        while remaining > 0 and len(blocks) < FILES_MAX and (block := next(rest, None)):
             blocks.setdefault(block.path, []).append(block)
-            left -= len(block.data)
+            remaining -= len(block.data)
     return blocks
 
 
@@ -291,7 +297,9 @@ def _find_given_mark(sources: Sequence[AnyInput]) -> str:
         elif isinstance(source, RingInput):
             texts = (split for split in source.splits if isinstance(split, BlockText))
             marks.update(text.format.rows.decimal for text in texts)
-    return EITHER if len(marks) > 1 else next(iter(marks), UNKNOWN)
+    if len(marks) > 1:
+        return EITHER
+    return next(iter(marks), UNKNOWN)
 
 
 def _has_stored_semicolons(sources: Sequence[AnyInput]) -> bool:
@@ -308,10 +316,10 @@ def _choose_mark(
     samples: list[FileSample], columns: Sequence[Fields], findings: dict[str, str]
 ) -> str:
     """Return a common decimal mark for all files, and add messages about it to ``findings``."""
-    places = [(sample, fields) for sample in samples for fields in columns]
-    sampled = [_sample_column(sample, fields) for sample, fields in places]
+    pairs = [(sample, fields) for sample in samples for fields in columns]
+    sampled = [_sample_column(sample, fields) for sample, fields in pairs]
     mark = choose_mark(sampled)
-    for (sample, fields), column in zip(places, sampled, strict=True):
+    for (sample, fields), column in zip(pairs, sampled, strict=True):
         if marks := describe_mark(mark, column):
             findings.setdefault(f"{marks} in {fields.value!r} (decimal=, --decimal)", sample.name)
     return mark
@@ -341,4 +349,5 @@ def describe_mark(mark: str, column: ColumnSample) -> str:
     if mark == ",":
         return MARK_NAMES[","] if signs.commas or signs.doubtful else ""
     has_commas = any("," in text for text in column.texts)
-    return MARK_NAMES["."] if (has_commas if signs.points else signs.doubtful) else ""
+    is_notable = has_commas if signs.points else signs.doubtful > 0
+    return MARK_NAMES["."] if is_notable else ""

@@ -91,9 +91,9 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
     columns = block.format.rows.columns
     written = [name.strip() for name in (block.format.rows.header or columns)[: len(columns)]]
     where = f"line {number + 1} of {path!r}"
-    advice = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
+    hint = f"pass Csv(…, header={[*columns]!r}, skip_lines={number + 1})"
     if files.format.rows.columns and _casefold(rows[0]) == _casefold(written):
-        return f"{where} repeats the column names; to skip it, {advice}"
+        return f"{where} repeats the column names; to skip it, {hint}"
     if not files.format.rows.columns and _is_data(written, rows[:ROWS_COMPARED]):
         return (
             f"the column names in {path!r} seem to be data: {shortened(', '.join(written))!r}. If "
@@ -108,7 +108,7 @@ def _check_csv_rows(path: str, files: FileInput) -> str:
         )
     if columns and _has_units(rows[0], others):
         shown = shortened(", ".join(filter(None, rows[0])))
-        return f"{where} seems to contain units, not data: {shown!r}. To skip it, {advice}"
+        return f"{where} seems to contain units, not data: {shown!r}. To skip it, {hint}"
     if block.packed:
         return ""
     last = rows[-1] if block.start + len(block.data) >= size else _last_row(whole, block)
@@ -201,8 +201,7 @@ def _last_row(whole: FileText, block: TextBlock) -> list[str]:
     start -= start % 4
     with local.open_file(whole.path) as file:
         data = file.read_at(start, INSPECTED_BYTES + 4)
-    cut = line_endings.line_ends(block.format).first(data)
-    rows = text_splits.TextBlock(data[cut:], whole.path, start + cut, 1, block.format).records(
-        len(data)
-    )
+    skipped = line_endings.line_ends(block.format).first(data)
+    tail = text_splits.TextBlock(data[skipped:], whole.path, start + skipped, 1, block.format)
+    rows = tail.records(len(data))
     return _cells(rows[-1][1]) if rows else []

@@ -123,7 +123,7 @@ def _detect_each(
             continue
         with closing(read_text_streams(whole, DETECTION_BYTES)) as texts:
             for text in texts:
-                data = b"".join(piece for piece, _ in islice(text.pieces, 2))
+                data = b"".join(chunk for chunk, _ in islice(text.pieces, 2))
                 if beginning := data.decode(text.format.encoding, "replace").strip():
                     yield text.path, format_of_text(beginning, text.path, columns)
                     # Stop at a large file. It is unlikely to be just a README, and skipping it

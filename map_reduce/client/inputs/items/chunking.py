@@ -119,15 +119,15 @@ def tapered_shares(pieces: int, slots: int) -> list[int]:
     if slots == 1 or rounds < 2:
         return [1] * pieces
     usual, *shorter = LAST_SHARES
-    return [share for share in [usual] * (rounds - 1) + shorter for _ in range(slots)]
+    return [weight for weight in [usual] * (rounds - 1) + shorter for _ in range(slots)]
 
 
 def chunk_sizes(length: int, slots: int, items_per_chunk: int) -> list[int]:
     """Return the number of items in each chunk, ignoring byte limits. The last can have fewer."""
     per_slot = TASKS_PER_SLOT
-    share = length // slots
-    if share >= MANY_RECORDS:
-        worthwhile = max(FEW_CHUNKS // slots, -(-share // WORTHWHILE_CHUNK_ITEMS))
+    items_per_slot = length // slots
+    if items_per_slot >= MANY_RECORDS:
+        worthwhile = max(FEW_CHUNKS // slots, -(-items_per_slot // WORTHWHILE_CHUNK_ITEMS))
         per_slot = min(per_slot, worthwhile)
     chunks = max(1, min(slots * per_slot, length // items_per_chunk))
     shares = tapered_shares(chunks, slots)
@@ -179,8 +179,8 @@ def item_chunks(
             and len(batch) < single_task_items
             and (items.length or 0) <= single_task_items
         ):
-            most = _round_up(single_task_items, items.multiple)
-            batch = _extend_if_small(batch, take, most, items.keyed)
+            items_max = _round_up(single_task_items, items.multiple)
+            batch = _extend_if_small(batch, take, items_max, items.keyed)
             size = max(size, len(batch))
         for chunk in pickle_chunks(batch, index, items.keyed):
             data_bytes += len(chunk.data)

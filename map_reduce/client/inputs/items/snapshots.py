@@ -245,7 +245,9 @@ def _can_be_part(value: Any) -> bool:
     kind: Any = type(value)
     if kind is str or kind is bytes:
         return len(value) > SMALL_BYTES_MAX
-    return len(value) > SHORT_LENGTH_MAX if kind in _CONTAINERS else kind not in _NEVER_PARTS
+    if kind in _CONTAINERS:
+        return len(value) > SHORT_LENGTH_MAX
+    return kind not in _NEVER_PARTS
 
 
 @lru_cache(maxsize=1024)
