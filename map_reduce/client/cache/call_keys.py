@@ -1,7 +1,7 @@
-"""Names the place in the cache for the results of managed calls (``docs/internals/calls.md``).
+"""Computes the cache keys for the results of managed calls (``docs/internals/calls.md``).
 
-Workers find a result there by the content of its item. So the key depends on the function alone:
-not on its limits, on its input, or on other steps.
+Under such a key, workers look up each call result by the content of its item. So the key depends
+only on the function, and not on its call limits, its input, or other steps.
 """
 
 from __future__ import annotations
@@ -31,24 +31,32 @@ from map_reduce.messages.entry_names import LAST_RUN_NOTE
 from map_reduce.util.user_warnings import warn
 
 STEP_NUMBERS = 64
-"""How many step numbers are tried when looking up results."""
+"""Number of step numbers to try when looking up call results that release 0.3.0 has stored."""
 
 _VERSION_PART = "the version"
 
 _PARTS_BESIDE_VERSION = ("the version of Python", "the file ", "the folder ", "the declared values")
-"""How the parts begin that count under a version, and whose change brings no ``take_over``."""
+"""Prefixes of the fingerprint parts that affect the key even if the step has a version.
+
+A change in one of these parts does not lead to a ``take_over`` offer.
+"""
 
 _NOTED_HERE: set[str] = set()
-"""The keys of the calls that this process has run."""
+"""The cache keys of the managed calls that this process has run."""
 
 LOOP_STAGE = 2
-"""The notes on the last run of a loop have this stage, in all releases."""
+"""The stage number under which every release records a loop's last run."""
 
 
 class CachedCalls(NamedTuple):
-    """The calls of a stage. ``name`` is that of their step, or "map". ``versioned_step`` names
-    that step with its place, if it has a version of its own. ``function_name`` identifies a named
-    function with its file and with the dependencies that the user has declared."""
+    """The cache key and fingerprint of one stage's managed calls.
+
+    Attributes:
+        name: the name of the step, or "map".
+        versioned_step: the step's name and source location, if it has its own version.
+        function_name: identifies a named function by its name, its file, and the dependencies that
+            the user has declared.
+    """
 
     stage: int
     name: str
@@ -70,17 +78,22 @@ class CachedCalls(NamedTuple):
         return derive_key(ENTRY_FORMAT, LAST_RUN_NOTE, self.function_name)
 
     def describe_change(self, store: CacheStore, job_name: str) -> str:
-        """Say why the results of the job's last run are of no use; "" if they are."""
+        """Describe why the last run's call results cannot be reused, or return "" if they can."""
         last = load_last_run(store, job_name, self.feed)
         change = last and describe_change(last.parts, FeedRun.of(self.feed).parts)
         return f"{self.name} differs from its last run: {change}" if change else ""
 
     def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
-        """Warn if these calls have no stored answers, while those of the job's last run are still
-        in the cache. Even an edit gets a warning, because programs turn it into an error to avoid
-        paying again. Call this before :meth:`note_run`."""
+        """Warn if these calls have no cached results, although the last run's results are still
+        cached.
+
+        This warns even about a code edit, because programs can turn the warning into an error to
+        avoid paying for the calls again. Call this before :meth:`note_run`.
+        """
         last = load_last_run(store, job_name, self.feed)
-        if last is None:  # a job's name changes with its action and the length of its input
+        # A job's name changes with its action and its input length, so fall back to the function's
+        # own record.
+        if last is None:
             last = load_note(store, self._function_key, FeedRun)
         if last is None or store.find([self.key]):
             return
@@ -92,14 +105,14 @@ class CachedCalls(NamedTuple):
             warn_of_new_start(job_name, before, now, changed)
 
     def _derive_key(self, last: FeedRun) -> str:
-        """Return the key that a run had if it differed only in the parts that are not declared."""
+        """Reconstruct the last run's key, assuming that the declared dependencies were the same."""
         names = self.fingerprint.parts.keys()
         digest = combine_parts({name: part for name, part in last.parts.items() if name in names})
         declared = self.fingerprint.digest[len(digest) :]
         return _key(self.fingerprint._replace(digest=digest + declared))
 
     def find_last_results(self, store: CacheStore, job_name: str) -> Iterator[Namesake]:
-        """Yield the results of the job's last run, if it had these functions and this version."""
+        """Yield the last run's results, if that run had the same functions and the same version."""
         parts = self.fingerprint.parts
         last = load_last_run(store, job_name, self.feed)
         if last is None or last.parts.keys() != FeedRun.of(self.feed).parts.keys():
@@ -111,7 +124,7 @@ class CachedCalls(NamedTuple):
             yield Namesake(digest, [key], {FOLDER_PART: b""} if has_moved else {})
 
     def note_run(self, store: CacheStore, job_name: str, job_id: str) -> None:
-        """Remember the function, so that the next run can say what has changed."""
+        """Record the function's fingerprint, so that the next run can report what has changed."""
         owner = EntryOwner(job_id, job_name)
         _NOTED_HERE.add(self.key)
         run = FeedRun.of(self.feed, [self.key])
@@ -120,8 +133,10 @@ class CachedCalls(NamedTuple):
             save_note(store, owner, self._function_key, LAST_RUN_NOTE, run)
 
     def note_columns(self, store: CacheStore, owner: EntryOwner, columns: Iterable[Any]) -> None:
-        """Remember the columns of the rows that the function gets. Warn if it has answers, but has
-        never had these columns."""
+        """Record the columns of the rows that the function receives.
+
+        Warns if the function has cached results, but has never been called with these columns.
+        """
         key = derive_key(ENTRY_FORMAT, "columns", self.key)
         names = [repr(name) for name in columns if type(name) is str]
         earlier = load_note(store, key, list[list[str]]) or []
@@ -141,11 +156,12 @@ class CachedCalls(NamedTuple):
 def _list_surprises(
     before: Mapping[str, bytes], now: Mapping[str, bytes], *, is_sweep: bool
 ) -> list[str]:
-    """Return the parts that have changed; none if the user wants other answers, or if another
-    warning gives the reason.
+    """Return the changed fingerprint parts that the user should be warned about.
+
+    Returns [] if the user evidently wants new results, or if another warning explains the change.
 
     Args:
-        is_sweep: whether this process has made the last run too.
+        is_sweep: whether the last run also happened in this process, as in a parameter sweep.
     """
     changed = list_changed_parts(before, now)
     if _VERSION_PART in changed or any(UNKNOWN_PART in name for name in changed):
@@ -166,7 +182,7 @@ class _CallStep(NamedTuple):
 
 
 def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCalls:
-    """Describe the calls of a job's map. Raises ConfigError for a missing dependency."""
+    """Return the cache key of a job's map calls. Raises ConfigError for a missing dependency."""
 
     def describe() -> dict[int, CachedCalls]:
         fingerprint = Fingerprinter(lookup).take_functions([function])
@@ -176,7 +192,7 @@ def describe_calls(stage: int, function: Any, lookup: CacheLookup) -> CachedCall
 
 
 def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, CachedCalls]:
-    """Describe the calls of a plan, by stage. Raises ConfigError for a missing dependency."""
+    """Return a plan's call keys by stage. Raises ConfigError for a missing dependency."""
     steps = [
         _CallStep(number, stage.name, call.function, call.policy.version, call.label)
         for number, stage in enumerate(pipeline.stages, 1)
@@ -186,8 +202,10 @@ def describe_steps(pipeline: PipelinePlan, lookup: CacheLookup) -> dict[int, Cac
 
 
 def describe_loop(loop: LoopFunction, version: str | None, lookup: CacheLookup) -> CachedCalls:
-    """Describe the calls of a loop as those of a pipeline that reads its items and maps them.
-    Raises ConfigError for a missing dependency."""
+    """Return the cache key of a loop's calls. Raises ConfigError for a missing dependency.
+
+    The key is the same as for a pipeline that reads the loop's items and maps them.
+    """
     step = _CallStep(LOOP_STAGE, lookup.job_name, loop.function, version, loop.label)
     return _choose_names(partial(_describe_steps, [step], lookup), lookup)[LOOP_STAGE]
 
@@ -237,8 +255,11 @@ def _key(fingerprint: Fingerprint, step_number: int = 0) -> str:
 
 
 def _find_numbered_key(store: CacheStore, fingerprint: Fingerprint, own: str) -> str:
-    """Under ``Cache(version=…)``, 0.3.0 has stored the results of lambdas, closures and partials
-    with the number of their step. Steps can have been added or removed since."""
+    """Return the key under which release 0.3.0 stored these results, or else the current key.
+
+    With ``Cache(version=…)``, 0.3.0 included the step number in the keys of lambdas, closures and
+    partials. Steps may have been added or removed since, so several numbers are tried.
+    """
     keys = [own, *(_key(fingerprint, number) for number in range(STEP_NUMBERS))]
     found = store.find(set(keys))
     return next((key for key in keys if key in found), _key(fingerprint))

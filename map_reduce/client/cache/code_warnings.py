@@ -1,8 +1,10 @@
-"""Warns, before a job starts, of code that the cache cannot recognise, or that a version hides.
+"""Warns before a job starts about code that cannot be fingerprinted, or changes that a version
+hides.
 
-A version keeps the keys of entries over edits. So a *note* beside them has the parts of the code
-that has made the first of them, and later runs compare their own code with it. A note whose run has
-stored nothing is replaced. Nothing that is reused depends on notes.
+With a version, cache keys stay the same when the code is edited. So a *note* next to the entries
+records the fingerprint parts of the code that produced the first of them, and later runs compare
+their own code with that note. A note is replaced if its run stored nothing. Notes never affect
+which entries are reused.
 """
 
 from __future__ import annotations
@@ -23,15 +25,16 @@ from map_reduce.messages.entry_names import MADE_BY_NOTE
 from map_reduce.util.user_warnings import warn
 
 KEYS_AT_EACH_END = 32
-"""The number of keys at each end that are checked to see whether a run stored anything."""
+"""Number of keys at each end of a run's key list that are checked to see if it stored anything."""
 
 
 class CachedCode(NamedTuple):
-    """Code whose results a job stores or reuses under some keys.
+    """The fingerprint of some code, with the cache keys under which a job stores or reuses its
+    results.
 
     Attributes:
-        kind: what the keys stand for.
-        step: names its step, if that has a version of its own.
+        kind: what the keys refer to.
+        step: the step's label, if the step has its own version.
     """
 
     fingerprint: Fingerprint
@@ -46,7 +49,7 @@ class _Note(msgspec.Struct, frozen=True, array_like=True):
 
 
 def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
-    """Warn once of all that prevents reuse, and once for each version that hides a change."""
+    """Warn once about all code that prevents reuse, and once per version that hides a change."""
     parts: dict[str, bytes] = {}
     changes: defaultdict[str, list[str]] = defaultdict(list)
     for code in codes:
@@ -69,7 +72,7 @@ def warn_of_code(store: CacheStore, owner: EntryOwner, codes: Iterable[CachedCod
 
 
 def list_changed_parts(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> list[str]:
-    """Return the names of the parts that differ, or that only one of two fingerprints has."""
+    """Return the names of the parts that differ between two fingerprints, or exist in only one."""
     return [name for name in {**now, **before} if before.get(name) != now.get(name)]
 
 
@@ -80,7 +83,7 @@ def warn_of_new_start(
     changed: Sequence[str],
     *advice: str,
 ) -> None:
-    """Warn that a run cannot use the results of its last run, because these parts have changed."""
+    """Warn that a job cannot reuse its last run's results, because the given parts have changed."""
     change = describe_change(
         *({name: parts[name] for name in changed if name in parts} for parts in (before, now))
     )
@@ -94,19 +97,20 @@ def warn_of_new_start(
 
 
 def sample_keys(keys: Sequence[str]) -> list[str]:
-    """Return enough of a run's keys to see later whether it has stored anything."""
+    """Return a sample of a run's keys that is enough to check later whether it stored anything."""
     return sorted({*keys[:KEYS_AT_EACH_END], *keys[-KEYS_AT_EACH_END:]})
 
 
 def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -> str:
-    """Say how the code differs from the one that has made the stored results; "" if it does not."""
+    """Describe how the code has changed since the cached results were stored, or return ""."""
     exact = code.fingerprint.ignored
     name = code.fingerprint.name
     if not exact or not code.keys:
         return ""
     parts = exact if name is None else name.code
     key = derive_key(ENTRY_FORMAT, MADE_BY_NOTE, code.fingerprint.digest, code.kind)
-    if name is not None and code.fingerprint.is_taken_over:  # the user has accepted the changes
+    # The user has accepted the earlier changes with take_over, so start a new note.
+    if name is not None and code.fingerprint.is_taken_over:
         key = derive_key(key, name.digest)
     note = load_note(store, key, _Note)
     if note is not None and store.find(note.keys):
@@ -118,7 +122,8 @@ def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -
             save_note(store, owner, key, MADE_BY_NOTE, _Note(noted, note.keys))
         return describe_change(noted, parts)
     keys = set(sample_keys(code.keys))
-    # Only calls add results under a key that has some.
+    # Write the note only if this run can store new results. Only managed calls add results under a
+    # key that already has some.
     if code.kind == "calls" or keys - store.find(keys).keys():
         save_note(store, owner, key, MADE_BY_NOTE, _Note(dict(parts), sorted(keys)))
     return ""

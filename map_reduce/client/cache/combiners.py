@@ -1,4 +1,4 @@
-"""Decides which cached outputs suit a job, by how their values were combined."""
+"""Decides which cached map outputs a job can use, based on the combiner that produced them."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ TAG_BYTES = 8
 
 
 class Combining(NamedTuple):
-    """How a job's map tasks combine values.
+    """How a job's map tasks combine values, and which combiners' cached output they accept.
 
     Attributes:
-        accepted: the combiners of the entries that the job can use, the best first. They are named
-            as in :class:`~map_reduce.messages.entry_names.OutputName`.
-        fingerprint: of the job's own combiner, if it has one.
+        accepted: the tags of the combiners whose entries the job can use, in order of preference.
+            See :class:`~map_reduce.messages.entry_names.OutputName`.
+        fingerprint: the fingerprint of the job's own combiner, if it has one.
     """
 
     accepted: tuple[str, ...] = ("",)
@@ -30,7 +30,7 @@ class Combining(NamedTuple):
 
     @property
     def tag(self) -> str:
-        """The job's own combiner, as the names of entries have it."""
+        """The tag of the job's own combiner in entry names, or "" if it has no combiner."""
         return "" if self.fingerprint is None else self.accepted[0]
 
     @property
@@ -41,7 +41,7 @@ class Combining(NamedTuple):
 def describe_combining(
     reduce: Any, combine: Any, cache: Cache, sort_values: Any, *, is_inline: bool
 ) -> Combining:
-    """Describe the combining of a job with these functions."""
+    """Return the ``Combining`` for a job with the given reduce and combine functions."""
     functions = assemble_functions(
         JobFunctions(None, recognise_sum(reduce), recognise_sum(combine), sort_values=sort_values)
     )
@@ -56,6 +56,7 @@ def describe_combining(
     fingerprint = fingerprint_code(
         {"combine": combiner}, Cache(version=cache.version), is_inline=is_inline
     )
-    fingerprint = fingerprint._replace(name=None)  # it names entries, and has no keys of its own
+    # Drop the name, because a combiner's fingerprint only tags entries and has no keys of its own.
+    fingerprint = fingerprint._replace(name=None)
     tag = fingerprint.digest[:TAG_BYTES].hex()
     return Combining((tag, "", *sums) if is_ready_made else (tag,), fingerprint)

@@ -1,4 +1,4 @@
-"""Warns when the cache drops answers that were paid for, or has no disk space for new ones."""
+"""Warns if the cache evicts results of paid calls, or has no disk space for new results."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ INTERVAL_S = 1.0
 
 
 class EvictionWatch:
-    """Watches the cache during one run. Create it before the run stores anything, and check it
-    before the first call."""
+    """Monitors the cache for evictions and full disks during one run.
+
+    Create it before the run stores anything, and call :meth:`check` before the run's first call.
+    """
 
     def __init__(self, store: CacheStore) -> None:
         self._store = store
@@ -23,18 +25,19 @@ class EvictionWatch:
         self._full_disks: list[str] = []
 
     def poll(self) -> None:
-        """Call :meth:`check`, but at most once a second. This is cheap enough for each item."""
+        """Call :meth:`check` at most once per second. This is cheap enough to do for every item."""
         if time.monotonic() - self._checked_at_s >= INTERVAL_S:
             self.check()
 
     def check(self) -> None:
-        """Warn if answers were evicted since the run began, or if none can be stored; once."""
+        """Warn once if call results were evicted during this run, and once if a disk is full."""
         self._checked_at_s = time.monotonic()
         if not self._full_disks:
             self._check_disks()
         if self._has_warned:
             return
-        # The count begins again when the cache is cleared, or a whole ring is restarted.
+        # Compare with the previous check, because the counter resets when the cache is cleared or
+        # the entire ring restarts.
         before = self._count
         self._count = self._store.count_answer_evictions()
         if self._count > before:

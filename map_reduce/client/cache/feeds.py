@@ -1,4 +1,4 @@
-"""Describes an input with the code that maps it, and chooses the cache's entries for it."""
+"""Describes a feed (an input with the code that maps it), and selects its cache entries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.messages import CachedRange, CacheEntry, Split, derive_key
 from map_reduce.messages.entry_names import OutputName
 
 ENTRY_FORMAT = 1
-"""Raise this if entries change, or the partition of a key does."""
+"""Version of the cache entry format. Increment it if entries or the key partitioning change."""
 
 _COMBINED = "stored for another reduce or combine function"
 _MOVED = "moved, and its origins or bad records refer to the old location"
@@ -23,14 +23,18 @@ _HAS_SKIPPED = "stored without its bad records, which this run does not skip"
 
 
 class CachedFeed(NamedTuple):
-    """An input of a stage, whose map outputs are cached. A job without stages has one, 0 and 0.
+    """An input of a stage, with everything needed to look up its map outputs in the cache.
+
+    A job without stages has a single feed, for which ``stage`` and ``input`` are 0.
 
     Attributes:
-        fingerprint: of all that decides its pairs, except its splits.
-        contents: one for each of ``splits``.
-        name: for people, if the job has several feeds.
-        reading: describes how its files are read, only to tell people if that has changed.
-        salt: as in :class:`~map_reduce.messages.cache.CachedInput`, if it reads an earlier stage.
+        fingerprint: covers everything that determines the feed's pairs, except for its splits.
+        contents: the content description of each split in ``splits``.
+        name: the feed's display name, if the job has several feeds.
+        reading: a digest of the file formats. It is only used to tell the user that they have
+            changed.
+        salt: see :class:`~map_reduce.messages.cache.CachedInput`. Set if the feed reads an earlier
+            stage.
     """
 
     stage: int
@@ -44,13 +48,17 @@ class CachedFeed(NamedTuple):
     salt: str = ""
 
     def derive_keys(self, digests: Iterable[bytes]) -> list[str]:
-        """Return the keys for some digests of a content, first those with today's fingerprint."""
+        """Return the cache keys for a split's digests, starting with the current fingerprint's
+        keys."""
         pairs = product(dict.fromkeys(self.fingerprint.digests), dict.fromkeys(digests))
         return [derive_key(ENTRY_FORMAT, PYTHON, code, content) for code, content in pairs]
 
     def list_keys(self) -> list[list[str]]:
-        """Return the keys of each split: today's, and then those of releases. A split that cannot
-        be cached has none."""
+        """Return each split's cache keys: the current key, followed by the keys of earlier
+        releases.
+
+        A split that cannot be cached gets an empty list.
+        """
         keys = [self.derive_keys(content.digests) if content else [] for content in self.contents]
         if self.salt:
             return [[derive_key(salt, number) for salt in own] for number, own in enumerate(keys)]
@@ -58,7 +66,7 @@ class CachedFeed(NamedTuple):
 
 
 def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
-    """Return a fingerprint that also depends on a value. ``name`` describes that for people."""
+    """Return a fingerprint that also depends on ``value``, as a part with this display name."""
     digest, *released = (
         bytes.fromhex(derive_key(own, value)) for own in (fingerprint.digest, *fingerprint.released)
     )
@@ -69,10 +77,10 @@ def with_part(fingerprint: Fingerprint, name: str, value: str) -> Fingerprint:
 def choose_ranges(
     entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
 ) -> tuple[CachedRange, ...]:
-    """Return those of a split's entries that a job uses, in order and without overlaps.
+    """Select the cache entries that a job uses for a split, in order and without overlaps.
 
     Args:
-        skips: whether the job can skip bad records.
+        skips: whether the job is allowed to skip bad records.
     """
     usable = [
         (name, entry)
@@ -95,7 +103,7 @@ def choose_ranges(
 def explain_unsuitable(
     entries: Iterable[CacheEntry], place: str, combining: Combining, *, skips: bool
 ) -> str:
-    """Say why a job cannot use some entries of a split; "" if it can use all."""
+    """Return why a job cannot use some of a split's cache entries, or "" if it can use them all."""
     names = filter(None, (OutputName.parse(entry.name) for entry in entries))
     obstacles = {_find_obstacle(name, place, combining, skips) for name in names}
     return next((text for text in (_HAS_SKIPPED, _MOVED, _COMBINED) if text in obstacles), "")
@@ -110,7 +118,7 @@ def _find_obstacle(name: OutputName, place: str, combining: Combining, skips: bo
 
 
 def is_complete(ranges: Sequence[CachedRange], records: int | None) -> bool:
-    """Whether the ranges have all records of a split. ``records``: their number, if known."""
+    """Return whether the ranges cover an entire split, which has ``records`` records if known."""
     position: int | None = 0
     for cached in ranges:
         if cached.first != position:
@@ -120,7 +128,7 @@ def is_complete(ranges: Sequence[CachedRange], records: int | None) -> bool:
 
 
 def measure_ranges(ranges: Sequence[CachedRange]) -> tuple[bool, float]:
-    """Return a value that is greater for ranges that have more of their split."""
+    """Return a sort key that is greater for ranges that cover more of their split."""
     return is_complete(ranges, None), sum(_end(cached.last) - cached.first for cached in ranges)
 
 

@@ -1,4 +1,4 @@
-"""Describes a job of a map and a reduce function as a feed of the cache."""
+"""Describes a job with a map and a reduce function as a single feed, for a cache lookup."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from map_reduce.session.cluster import Session
 
 
 def open_lookup(session: Session, job: Job) -> CacheLookup:
-    """Return the cache for a job. Raises ConfigError if the session has none."""
+    """Return a ``CacheLookup`` for a job. Raises ConfigError if the session has no cache."""
     return CacheLookup(session, job.name, job.options)
 
 
 def look_up_job(
     lookup: CacheLookup, job: Job, sources: Sequence[object], split_input: SplitInput
 ) -> CacheUse:
-    """Look up the only feed of a job with a cache. Raises ConfigError for a missing dependency."""
+    """Look up a job's only feed in the cache. Raises ConfigError for a missing dependency."""
     cache = job.options.caching
     assert cache is not None
     functions = {"map": job.map, **({"sort": True} if job.sort else {})}
@@ -61,7 +61,8 @@ def look_up_job(
 def _with_seed(
     feed: CachedFeed, job: Job, sources: Sequence[object], ends: Sequence[int]
 ) -> CachedFeed:
-    """Let the keys depend on the seed, and on the input that each split belongs to."""
+    """Return a feed whose keys also depend on the seed, and on the input that each split is
+    from."""
     inputs = describe_job_places(sources)
     numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
     contents = [
@@ -73,7 +74,7 @@ def _with_seed(
 
 
 def digest_formats(sources: Iterable[object]) -> bytes:
-    """Return a digest of the ways in which the files among some inputs are read."""
+    """Return a digest of the formats in which the file inputs among ``sources`` are read."""
     formats = [
         format_for_keys(source.format) for source in sources if isinstance(source, FileInput)
     ]
@@ -81,7 +82,7 @@ def digest_formats(sources: Iterable[object]) -> bytes:
 
 
 def split_without_storing(session: Session, sources: Sequence[AnyInput], slots: int) -> SplitInput:
-    """Split inputs as a job with a cache does, but store no blocks."""
+    """Split the inputs exactly as a job with a cache would, but without storing any blocks."""
 
     def put(data: bytes) -> BlockRef:
         return BlockRef("", len(data), b"")
@@ -90,7 +91,7 @@ def split_without_storing(session: Session, sources: Sequence[AnyInput], slots: 
 
 
 def forecast_reuse(session: Session, job: Job, sources: Sequence[AnyInput], slots: int) -> str:
-    """Say what a job would reuse if it ran now."""
+    """Describe what a job would reuse from the cache if it ran now."""
     lookup = open_lookup(session, job)
     split_input = split_without_storing(session, sources, slots)
     return look_up_job(lookup, job, sources, split_input).summary(is_forecast=True)

@@ -1,7 +1,8 @@
-"""Gives each part of a plan its *form*: the name and the values under which it is in a key.
+"""Defines the *form* of each part of a plan: the name and values with which it enters a cache key.
 
-Stored keys depend on this table, and not on the names of classes. So never change a row. A field
-that its row lacks counts only if it differs from its default, and so a class can gain one.
+Stored keys depend on this table instead of on class names, so never change an existing row. A field
+that is not listed in its class's row enters the key only if it differs from its default, which
+allows a class to gain new fields.
 """
 
 from __future__ import annotations
@@ -57,21 +58,27 @@ FORMS: dict[type, str] = {
     plan.SortGroups: "SortGroups reverse",
     plan.JoinGroups: "JoinGroups how",
 }
-"""The name of each class, and then its fields. The output of a last stage is in no key."""
+"""Each class's name in keys, followed by its fields. The last stage's output enters no key."""
 
 _FORMS_WITH_COLUMNS: dict[type, str] = {
     plan.ProbeBroadcast: "ProbeRows how is_left key known",
     plan.JoinGroups: "JoinRows how known",
 }
-"""The rows for joins whose field ``known`` is set."""
+"""The rows that replace those in ``FORMS`` for joins whose ``known`` field is set."""
 
 _NOT_FORM = ("label", "stage", "sides", "sample", "operations", "policy")
-"""Labels and the numbers of stages, so a comment or a step in another branch changes nothing; and
-what the cache takes care of in other ways."""
+"""Fields that never enter a form.
+
+Labels and stage numbers are excluded, so that a new comment or a step in another branch does not
+change the key. The cache handles the other fields separately.
+"""
 
 
 def describe_form(part: PlanPart) -> tuple[str, list[Any]]:
-    """Return the name and the values of a part. Each later field comes after its name."""
+    """Return the name and the field values with which a plan part enters a cache key.
+
+    A field that is not listed in ``FORMS`` is preceded by its name.
+    """
     forms = FORMS | _FORMS_WITH_COLUMNS if getattr(part, "known", ()) else FORMS
     name, *released = forms.get(type(part), type(part).__name__).split()
     values = asdict(part)

@@ -1,6 +1,6 @@
-"""Remembers the code and the files of a job's last run, to tell people what has changed since.
+"""Records the code and files of a job's last run, in order to tell the user what has changed.
 
-Nothing that is reused depends on this. It is an entry of the cache, under the job's name.
+The record is a cache entry under the job's name. It never affects which entries are reused.
 """
 
 from __future__ import annotations
@@ -29,16 +29,21 @@ log = logging.getLogger(__name__)
 _READING_PART = "the way the input is read"
 
 STEPS_PART = "the series of steps"
-"""The fingerprint of a pipeline's feed has this part, and that of managed calls does not."""
+"""Name of the fingerprint part that pipeline feeds have, but managed calls do not."""
 
 Note = TypeVar("Note")
 
 
 class FeedRun(msgspec.Struct, frozen=True, array_like=True):
-    """A feed in one run: the parts of its fingerprint, and the digests of each file's splits.
-    Other data than files counts as one file without a name. ``keys`` has some keys of its
-    results, unless 0.5.0 or an earlier release has noted the run. ``is_passed_over`` says that a
-    later run has warned of not using these results."""
+    """The record of a feed in one run.
+
+    Attributes:
+        parts: the parts of the feed's fingerprint.
+        files: the digests of each file's splits. Other data counts as a single file without a name.
+        keys: a sample of the keys of the results. Empty if release 0.5.0 or earlier wrote the
+            record.
+        is_passed_over: whether a later run has already warned that it does not use these results.
+    """
 
     parts: dict[str, bytes]
     files: dict[bytes, list[bytes]]
@@ -56,26 +61,29 @@ class FeedRun(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode_name(name: str) -> bytes:
-    """Return the name of a file, which need not be valid text, as a :class:`FeedRun` has it."""
+    """Encode a file name, which need not be valid Unicode, as a key for :class:`FeedRun`."""
     return name.encode("utf-8", "surrogateescape")
 
 
 def load_last_run(store: CacheStore, job_name: str, feed: CachedFeed) -> FeedRun | None:
-    """Return the feed as it was in the last run of a job with this name; None if unknown."""
+    """Return the feed's record from the last run of a job with this name, or None if unknown."""
     return load_note(store, _key(job_name, feed), FeedRun)
 
 
 def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRun) -> None:
-    """Make this the last run of the job's feed."""
+    """Store ``run`` as the record of the feed's last run."""
     save_note(store, owner, _key(owner.label, feed), LAST_RUN_NOTE, run)
 
 
 def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFeed) -> None:
-    """Warn once if a feed that lacks results cannot use those of its function, because limits for
-    calls were added or removed. The cache keeps single answers with limits, and chunks without."""
+    """Warn once if a feed misses its function's cached results because call limits were added or
+    removed.
+
+    With call limits, the cache stores individual call results. Without them, it stores chunks.
+    """
     parts = feed.fingerprint.parts
     has_limits = STEPS_PART not in parts
-    # Limits move a step into a stage of its own, after the one that reads its items.
+    # Call limits move a step into its own stage, after the stage that reads its items.
     other = feed._replace(stage=feed.stage + (-1 if has_limits else 1))
     last = load_last_run(store, owner.label, other)
     if last is None or last.is_passed_over or (STEPS_PART in last.parts) != has_limits:
@@ -94,13 +102,13 @@ def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFee
 
 
 def load_note(store: CacheStore, key: str, kind: type[Note]) -> Note | None:
-    """Return what :func:`save_note` has stored under a key; None if it is gone or unreadable."""
+    """Return the note that :func:`save_note` stored under a key, or None if missing or corrupt."""
     entries = store.find([key]).get(key)
     return read_note(store, entries[0], kind) if entries else None
 
 
 def read_note(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | None:
-    """Return the note in an entry; None if it is gone or unreadable."""
+    """Decode the note in a cache entry. Return None if the entry is missing or unreadable."""
     try:
         if (data := store.read(entry)) is not None:
             return msgpack_decoder(kind).decode(reveal(data))
@@ -110,7 +118,7 @@ def read_note(store: CacheStore, entry: CacheEntry, kind: type[Note]) -> Note | 
 
 
 def save_note(store: CacheStore, owner: EntryOwner, key: str, name: str, note: object) -> None:
-    """Store facts about this run as an entry, without secrets."""
+    """Store a note with metadata about this run as a cache entry, with secrets removed."""
     try:
         with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
             path = Path(folder, name)

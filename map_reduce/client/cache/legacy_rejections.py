@@ -1,7 +1,7 @@
-"""Recognises entries in which a release up to 0.6.0 has stored a refusal as a bad record.
+"""Detects cache entries in which releases up to 0.6.0 stored a rejected request as a bad record.
 
-Such a record has the same class as a damaged file, whose entry is right and can have been paid for.
-Only the messages of those releases tell the two apart.
+Such a bad record has the same error class as a corrupt file, whose entry is valid and may hold
+results of paid calls. Only the error messages of those releases distinguish the two.
 """
 
 from __future__ import annotations
@@ -20,21 +20,23 @@ _EMPTY_ENTRY_BYTES_MAX = 4096
 
 
 def has_refusal(data: bytes) -> bool:
-    """Whether these bytes have such a bad record."""
+    """Return whether the data contains a bad record for a request that a remote store rejected."""
     return any(message in data for message in _MESSAGES)
 
 
 def without_refusals(ranges: Sequence[CachedRange], store: CacheStore) -> tuple[CachedRange, ...]:
-    """Return those of a split's entries that can be trusted."""
+    """Return a split's cached ranges, without any that a rejected request has made invalid."""
     trusted = []
     for cached in ranges:
         name = OutputName.parse(cached.entry.name)
         assert name is not None
         if name.has_skipped and has_refusal(store.read(cached.entry) or b""):
-            return ()  # the later records of the split have wrong numbers too
+            # Discard all ranges, because the split's later records have wrong numbers too.
+            return ()
         if cached.first and cached.entry.size_bytes <= _EMPTY_ENTRY_BYTES_MAX:
             summary = read_summary(LocalEntry(None, store.read(cached.entry) or b""))
             if summary is not None and not summary.records:
-                continue  # a refusal before a task's first record looked like the end of the file
+                # A rejection before a task's first record was mistaken for the end of the file.
+                continue
         trusted.append(cached)
     return tuple(trusted)

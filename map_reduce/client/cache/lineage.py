@@ -1,9 +1,9 @@
-"""Decides which stages of a pipeline come from the cache.
+"""Decides which stages of a pipeline are reused from the cache.
 
-A stage's key is a digest of its code, of the contents of its sources, and of the *editions* of the
-stages that it depends on. An edition is a random name for one run of a stage. So a stage that runs
-again makes all that depends on it unreachable, whatever the reason is, and entries for the splits
-of a stage's output can only meet exactly those splits.
+A stage's key is a digest of its code, the contents of its sources, and the *editions* of the stages
+that it depends on. An edition is a random id for one run of a stage. So whenever a stage runs
+again, for whatever reason, all entries that depend on it become unreachable, and entries for the
+splits of a stage's output can only ever match exactly those splits.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from map_reduce.job import Skip
 from map_reduce.messages import CachedStage, Split, StageInput, StoredStage, derive_key
 
 _UNKNOWN = "0" * 32
-"""The key of a stage that cannot be recognised."""
+"""Placeholder key for a stage that a later run cannot identify."""
 
 _COMPLETE = " complete"
-"""Ends the place of a stage that has kept all good items, because of ``separate_items=True``."""
+"""Suffix of ``place`` for a stage that kept all good items because of ``separate_items=True``."""
 
 
 class SourceSplits(NamedTuple):
-    """The splits of a source, and the content of each."""
+    """The splits of one pipeline source, with the content description of each split."""
 
     splits: Sequence[Split]
     contents: Sequence[SplitContent | None]
 
 
 class Lineage:
-    """The stages of a plan but its last, each with its edition, and as it is stored if it is.
+    """The key, edition and any cached manifest of each stage of a plan, except for the last stage.
 
     Args:
-        lost: stages that run although they have a manifest, because their output is gone.
+        lost: the stages that must run although they have a manifest, because their output is gone.
     """
 
     def __init__(
@@ -67,8 +67,9 @@ class Lineage:
                 and not self._accepts_skips(number, stored)
             ):
                 stored = None
+            # Rerun a stage with failed calls, so that these calls are retried.
             if stored is not None and stored.tally.records_skipped and self._planned[number].call:
-                stored = None  # calls that have failed are made again
+                stored = None
             contents = filter(None, self._contents(number))
             self.stages[number] = CachedStage(
                 number,
@@ -82,11 +83,11 @@ class Lineage:
 
     @property
     def reused(self) -> dict[int, StoredStage]:
-        """The stages that do not run."""
+        """The stages that are reused from the cache instead of running, by stage number."""
         return {n: stage.stored for n, stage in self.stages.items() if stage.stored is not None}
 
     def label(self, number: int) -> int:
-        """Return the number under which people are expected to see a stage."""
+        """Return the number under which a stage is expected to be displayed to the user."""
         large = [n for n, stored in self.reused.items() if not stored.summary.is_broadcast]
         empty = [n for n, stored in self.reused.items() if stored.summary.phase == "skipped"]
         shown = self._pipeline.label_stages(large).keys() - empty
@@ -97,10 +98,10 @@ class Lineage:
         return [stage for stage in self.stages.values() if stage.key != _UNKNOWN]
 
     def may_be_needed(self, read: StageInput, guesses: Mapping[int, bool] | None = None) -> bool:
-        """Whether an input is mapped, as far as it is known which stages are broadcast.
+        """Return whether a stage input may be mapped, given what is known about broadcast stages.
 
         Args:
-            guesses: whether stages that have yet to run will be.
+            guesses: for stages that have not run yet, whether each is expected to be broadcast.
         """
         reused = {number: stored.summary.is_broadcast for number, stored in self.reused.items()}
         is_broadcast = {**(guesses or {}), **reused}
@@ -125,9 +126,12 @@ class Lineage:
         return [content for read in reads for content in self._sources[read.source].contents]
 
     def _find(self, number: int, store: StageStore) -> tuple[str, StoredStage | None]:
-        """Return the key of a stage, and its manifest. A release can have used another key."""
+        """Return a stage's key and cached manifest, if any. Earlier releases' keys are tried
+        too."""
         if (call := self._planned[number].call) and call.stand_in:
-            return _UNKNOWN, None  # its defaults must not serve a later run as answers
+            # A stage that returns default values must not be cached, or a later run would take them
+            # for real call results.
+            return _UNKNOWN, None
         code = self._codes[number]
         fingerprints = code.output, *(feed.fingerprint for feed in code.feeds)
         released = [one.released for one in fingerprints]
@@ -140,7 +144,8 @@ class Lineage:
         return keys[0], None
 
     def _key(self, number: int, version: int) -> str:
-        """``version`` is an index into the ``digests`` of each content and fingerprint."""
+        """Return a stage's key. ``version`` indexes the ``digests`` of contents and
+        fingerprints."""
         code = self._codes[number]
         parts: list[str | bytes | int] = [
             code.output.digests[version],
@@ -159,11 +164,16 @@ class Lineage:
                 parts += (content.digests[version], content.place)
         key = derive_key("stage", ENTRY_FORMAT, PYTHON, *parts)
         while any(stage.key == key for stage in self.stages.values()):
-            key = derive_key(key)  # equal stages of one plan have an edition each
+            # Identical stages in one plan need distinct keys, because each has its own edition.
+            key = derive_key(key)
         return key
 
     def _place(self, number: int) -> str:
-        """A limit that is a number needs no part in it: the master counts reused records too."""
+        """Return a digest of the skip rule and step numbers that a stage's bad records depend on.
+
+        An absolute limit on skipped records is not included, since the master also counts reused
+        records.
+        """
         stage = self._planned[number]
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
@@ -175,7 +185,7 @@ class Lineage:
         return key + _COMPLETE if is_complete else key
 
     def _accepts_skips(self, number: int, stored: StoredStage) -> bool:
-        """Whether the bad records of a stored stage can stand for those of this run."""
+        """Return whether this run would skip the same bad records as the cached stage did."""
         if stored.place.removesuffix(_COMPLETE) != self._place(number).removesuffix(_COMPLETE):
             return False
         border = plan.find_border(self._planned[number].operations)
@@ -189,8 +199,11 @@ class Lineage:
         return any(number in feed.input.broadcasts for feed in feeds)
 
     def _keeps_output(self, number: int) -> bool:
-        """Without a shuffle, the output is about the same as the stage's entries. It is stored a
-        second time only if other work would be lost with its edition."""
+        """Return whether a stage's output should be cached in addition to the stage's entries.
+
+        Without a shuffle, the output nearly duplicates the entries. In that case it is stored only
+        if other work would be lost together with the stage's edition.
+        """
         readers = [
             code
             for later, stage in self._planned.items()

@@ -1,4 +1,4 @@
-"""Looks the splits of a job up in the cache, and makes the job's :class:`CachePlan`."""
+"""Looks up a job's splits in the cache, and builds the job's :class:`CachePlan`."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ from map_reduce.scheduling.jobs.partitioning import CELLS_MAX, partitions_for
 from map_reduce.session.cluster import Session
 
 FEWER_PARTITIONS_MAX = 4
-"""A job keeps the partitions of its entries, unless it could use this many times more."""
+"""A job keeps its cached entries' partition count, unless it could use over this many times more.
+"""
 
 
 class FoundFeed(NamedTuple):
-    """A feed with what the cache has of it, and with its last run.
+    """The result of looking up one feed: its cached entries, and the record of its last run.
 
     Attributes:
-        obstacles: by the keys of splits, why entries that they have do not suit this job.
+        obstacles: for each split key, the reason why this job cannot use some of the split's
+            entries.
     """
 
     feed: CachedFeed
@@ -68,12 +70,12 @@ class FoundFeed(NamedTuple):
 
 
 class CacheUse(NamedTuple):
-    """What the cache has for the feeds of one job."""
+    """The cache lookup results for all feeds of one job."""
 
     feeds: tuple[FoundFeed, ...]
 
     def summary(self, *, is_forecast: bool = False) -> str:
-        """Say what is reused, and why the rest is not."""
+        """Describe what is reused from the cache, and why the rest is not."""
         return ". ".join(found.summary(is_forecast=is_forecast) for found in self.feeds)
 
     def tokens(self) -> ObjectTokens:
@@ -84,8 +86,11 @@ class CacheUse(NamedTuple):
         return CachePlan(inputs, self.tokens(), self.summary(), groups_splits=True)
 
     def count_partitions(self, slots: int) -> int:
-        """Return the number of partitions for shuffling these feeds. Entries with another number
-        have to be unpickled and divided again, so theirs is preferred."""
+        """Return the number of partitions to use for shuffling these feeds.
+
+        The count of the cached entries is preferred, because entries with a different count have to
+        be unpickled and repartitioned.
+        """
         splits = shuffled_bytes = 0
         bytes_by_partitions: Counter[int] = Counter()
         for found in self.feeds:
@@ -106,7 +111,7 @@ class CacheUse(NamedTuple):
 
 
 class CacheLookup:
-    """The cache, as one job sees it."""
+    """Looks up one job's feeds in the cache, and records its run."""
 
     def __init__(self, session: Session, job_name: str, options: Options) -> None:
         assert options.caching is not None
@@ -122,8 +127,10 @@ class CacheLookup:
         return CacheUse(tuple(map(self._look_up_feed, feeds)))
 
     def note_run(self, use: CacheUse, job_id: str, others: Iterable[CachedCode] = ()) -> None:
-        """Warn of the code of the feeds and of the ``others``. Remember the feeds, so that the next
-        run can say what has changed."""
+        """Record the feeds, so that the next run can report what has changed.
+
+        This also emits any warnings about the code of the feeds and of ``others``.
+        """
         owner = EntryOwner(job_id, self.job_name)
         codes = [*(code for found in use.feeds for code in found.list_code()), *others]
         self.names.note_run(owner, codes)
@@ -134,8 +141,11 @@ class CacheLookup:
                 save_run(self.store, owner, found.feed, found.run)
 
     def _warn_of_variables(self, found: FoundFeed) -> None:
-        """Warn if nothing is reused only because of environment variables. The user knows of other
-        changes, such as an edit, and the report names them."""
+        """Warn if changed environment variables are the only reason why nothing is reused.
+
+        Other changes, such as code edits, need no warning: the user knows about them, and the
+        report lists them.
+        """
         last = found.last_run
         run = found.run
         if last is None or any(split and split.ranges for split in found.cached.splits):
@@ -168,7 +178,9 @@ class CacheLookup:
                 )
                 for key in own_keys
             }
-            for key in own_keys[1:] if content.files else ():  # those of releases
+            # All keys after the first come from earlier releases, whose entries can contain
+            # rejected requests.
+            for key in own_keys[1:] if content.files else ():
                 usable[key] = without_refusals(usable[key], self.store)
             key, ranges = max(usable.items(), key=lambda pair: measure_ranges(pair[1]))
             own = entries.get(key, ())

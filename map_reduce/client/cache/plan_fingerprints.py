@@ -1,7 +1,7 @@
-"""Takes the fingerprints of a plan's feeds and stages.
+"""Computes the fingerprints of a plan's feeds and stages.
 
-The user's functions are fingerprinted as in any job. The rest of a plan is plain data, its *form*.
-That counts even if a version replaces the code (``key_forms.py``).
+The user's functions are fingerprinted as in any job. The rest of a plan is plain data, called its
+*form* (``key_forms.py``). The form enters the fingerprint even if a version replaces the code.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from map_reduce.job import Cache
 
 
 class FeedCode(NamedTuple):
-    """What decides the pairs of a feed, apart from its input and the sides that it is joined with.
+    """The code that determines a feed's pairs, excluding its input and the other sides of its
+    joins.
 
     Attributes:
-        is_cached: whether its pairs are worth storing.
-        numbers: those of its functions, by which the calls of its bad records are replayed.
+        is_cached: whether the feed's pairs are worth caching.
+        numbers: the step numbers of the feed's functions, which are used to replay bad records.
     """
 
     fingerprint: Fingerprint
@@ -40,7 +41,7 @@ class FeedCode(NamedTuple):
 
 
 class StageCode(NamedTuple):
-    """The code of a stage's feeds, and that of its output."""
+    """The fingerprints of a stage's feeds and of its output."""
 
     feeds: tuple[FeedCode, ...]
     output: Fingerprint
@@ -51,10 +52,10 @@ def describe_stages(
     unread: Mapping[int, tuple[str, ...]],
     lookup: CacheLookup,
 ) -> list[StageCode]:
-    """Return the code of each stage. Raises ConfigError for a missing dependency.
+    """Return the fingerprints of each stage. Raises ConfigError for a missing dependency.
 
     Args:
-        unread: by the numbers of sources, the columns that their rows lack.
+        unread: for each source number, the columns that are omitted from the source's rows.
     """
     fingerprint = Fingerprinter(lookup).take
 
@@ -81,7 +82,7 @@ def describe_stages(
 
 
 def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
-    """Return what a stage does with the pairs of its feeds, and in which form it stores that."""
+    """Return the operations that a stage applies to its feeds' pairs, and its storage format."""
     output = stage.output
     later = stage.later
     parts: list[PlanPart] = [output, *getattr(later or output, "operations", ())]
@@ -92,7 +93,7 @@ def _list_output_parts(stage: plan.PlannedStage) -> tuple[list[PlanPart], str]:
 
 
 class Fingerprinter:
-    """Takes the fingerprints of one plan, in which the same functions can occur many times."""
+    """Computes the fingerprints of one plan, reusing them if the same functions occur again."""
 
     def __init__(self, lookup: CacheLookup) -> None:
         self._cache = cache = lookup.cache
@@ -100,13 +101,16 @@ class Fingerprinter:
         self._fingerprint = partial(fingerprint_code, is_inline=lookup.is_inline)
         self._version = cache.version
         self.declared = fingerprint_code({}, cache)
-        self._known: dict[tuple[int, ...], Fingerprint] = {(): self.declared}  # by identities
+        # Memoized fingerprints, keyed by the ids of their functions.
+        self._known: dict[tuple[int, ...], Fingerprint] = {(): self.declared}
 
     def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
-        """Return the fingerprint of some steps. ``end`` says what becomes of their items."""
+        """Return the fingerprint of a series of steps. ``end`` names the output of the last
+        step."""
         functions: list[Any] = []
         typed: list[object] = [end]
-        untyped: list[object] = [end]  # the form in 0.4.0, whose frames had no known types
+        # This is the form in release 0.4.0, whose data frames had no known types.
+        untyped: list[object] = [end]
         for part in parts:
             if isinstance(part, plan.CallItems):
                 function = _without_types(part.function)
@@ -115,7 +119,7 @@ class Fingerprinter:
                     function = self.take_functions([function], version).digest
                 part = replace(part, function=function)
             name, values = describe_form(part)
-            # Under a version, only their numbers tell two lambdas apart.
+            # With a version, two lambdas can be distinguished only by their step numbers.
             number = None if self._version is None else part.label.number
             for form, has_types in (untyped, False), (typed, True):
                 fields = [field for value in values for field in _unwrap(value, has_types)]
@@ -130,10 +134,12 @@ class Fingerprinter:
         return code if code == old else code._replace(released=(code.digest, old.digest))
 
     def take_functions(self, functions: list[Any], version: str | None = None) -> Fingerprint:
-        """Return the fingerprint of some functions, and of what the user has declared.
+        """Return the fingerprint of the functions and of the dependencies that the user has
+        declared.
 
         Args:
-            version: that of their step. It stands for both.
+            version: the step's own version, which replaces both the code and the declared
+                dependencies.
         """
         numbered = enumerate(map(_without_types, functions), 1)
         roles = {f"function {number}": function for number, function in numbered}
@@ -144,7 +150,8 @@ class Fingerprinter:
             code = self._fingerprint(roles, replace(self._cache, version=version), is_of_step=True)
             declared = Fingerprint(b"", {}, ())
         code = self._names.apply(code)
-        # A class or marker that no module has is named by its place, which other feeds have too.
+        # A class or marker that is not a module global is named by its position. Other feeds have
+        # the same positions, so add the digest to make the name unique.
         tokens = (
             (name if is_global_name(name) else f"{name} of {code.digest.hex()}", token)
             for name, token in code.tokens
@@ -157,14 +164,16 @@ class Fingerprinter:
 
 
 def _without_types(function: Any) -> Any:
-    """Leave the types of frames out, so that paid answers keep their keys."""
+    """Strip a data frame function's column types, so that results of paid calls keep their keys."""
     is_typed = type(function) is plan.OnTypedFrames
     return plan.OnFrames(function.function, function.format) if is_typed else function
 
 
 def _unwrap(value: Any, has_types: bool) -> tuple[Any, ...]:
-    """Return the fields of a function of the library, since its data counts even under a version,
-    and the parts of a tuple that has functions."""
+    """Flatten a library wrapper into its fields, or a tuple of functions into its elements.
+
+    A wrapper's data has to enter the fingerprint even if a version replaces the code.
+    """
     if isinstance(value, plan.PlanFunction | SeededReduce):
         function = value if has_types else _without_types(value)
         fields = (field for own in astuple(function) for field in _unwrap(own, has_types))
@@ -175,7 +184,7 @@ def _unwrap(value: Any, has_types: bool) -> tuple[Any, ...]:
 
 
 def _describe_end(output: plan.StageOutput) -> str:
-    """Name the pairs that a map task makes of its items for this output."""
+    """Return a name for the kind of pairs that map tasks produce for this stage output."""
     match output:
         case plan.CountGroups():
             return "shuffled keys"
@@ -211,12 +220,16 @@ def _describe_combining(output: plan.StageOutput, lookup: CacheLookup) -> Combin
 
 
 def _is_worth_caching(feed: plan.Feed, output: plan.StageOutput) -> bool:
-    """Whether restoring a feed's pairs can be faster than making them. Items of an earlier stage
-    are read as fast as an entry, so only the user's functions count there."""
+    """Return whether restoring a feed's pairs from the cache can be faster than recomputing them.
+
+    An earlier stage's items are read as fast as a cache entry, so a feed that reads them is only
+    worth caching if it calls user functions.
+    """
     if isinstance(output, plan.StoreItems) and output.limit is not None:
         return False
     if any(isinstance(operation, plan.CallItems) for operation in feed.operations):
-        return False  # its results are cached one by one (``call_keys.py``)
+        # The results of managed calls are cached individually (``call_keys.py``).
+        return False
     if not feed.input.stage:
         return bool(feed.operations) or isinstance(output, plan.Shuffle | plan.CountItems)
     combines = isinstance(output, plan.ReduceGroups) and output.combine is not None

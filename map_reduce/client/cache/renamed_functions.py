@@ -1,21 +1,23 @@
-"""Finds the results that functions with a version have stored under an earlier name.
+"""Finds the results that versioned functions have stored under an earlier name.
 
-The keys of entries have the digest of a name, with its place, its bound values and its secrets
-(``fingerprints/names.py``). Each name that runs leaves a *member*, a note under the key of its
-family. The note says which digest the results have::
+Cache keys contain the digest of a function's name, which includes its location, its bound values
+and its secrets (``fingerprints/names.py``). Each name that runs stores a *member*, which is a note
+under the key of its family. The note records the digest that the name's results use::
 
     family of `ask`, version 1 ─┬─ ask(model="small", key=…) in /draft ──▶ digest A
                                 ├─ ask(model="small", key=…) in /final ──▶ digest A, taken over
                                 └─ ask(model="large", key=…) in /final ──▶ digest B
 
-A run uses the first of these digests:
+A run uses the first of these digests that applies:
 
-1. the one that the user has taken over, now or earlier;
-2. the name's exact one. If it has no results, and another member has some, a warning offers them.
+1. the digest that the user has taken over, in this run or an earlier one;
+2. the name's exact digest. If it has no results but another member does, a warning offers them.
 
-A new secret is a change like any other, because a secret can decide the answers, as a salt does.
+A new secret counts as a change like any other, because a secret can affect the results, as a salt
+does.
 
-The code in an offer stands for both names, so it has no effect on any other step or later change.
+The ``take_over`` code in an offer is derived from both names, so it does not affect any other step
+or any later change.
 """
 
 from __future__ import annotations
@@ -50,14 +52,17 @@ _UNKNOWN_CHANGE = "its file, a bound value such as a key, or the code of a lambd
 
 
 class Namesake(msgspec.Struct, frozen=True, array_like=True):
-    """A member of a family. The order of these fields is a format.
+    """The stored note for one name in a family of versioned functions.
+
+    The order of the fields is part of the stored format.
 
     Attributes:
-        digest: stands for it in the keys of its results.
-        keys: some of those keys, which show whether it has results.
-        places, values, code: as in its ``Name``, to tell people what differs. If a release
-            without members has stored the results, only a changed place is known, without its path.
-        without_secrets: the ``digest`` of its ``Name``, which shows that only a secret differs.
+        digest: the digest that represents this name in the keys of its results.
+        keys: a sample of these keys, which is used to check whether it has results.
+        places, values, code: as in the ``Name``, to show the user what differs. If the results come
+            from a release that stored no members, only the fact that a location has changed is
+            known, without its path.
+        without_secrets: the ``digest`` of the ``Name``, which reveals if only a secret differs.
     """
 
     digest: bytes
@@ -70,7 +75,8 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Choice(NamedTuple):
-    """The digest that a name uses, its stored member, and the others whose results it can take."""
+    """A name's chosen digest, its stored member, and the members whose results it could take
+    over."""
 
     name: Name
     digest: bytes
@@ -80,19 +86,22 @@ class _Choice(NamedTuple):
 
 
 class Namesakes:
-    """Chooses the digests for the names of one run."""
+    """Chooses the digest that each versioned function's name uses in one run."""
 
     def __init__(self, store: CacheStore, cache: Cache) -> None:
         self._store = store
         self._accepted = frozenset(cache.take_over)
-        self._choices: dict[bytes, _Choice] = {}  # by exact digests
+        # Keyed by each name's exact digest.
+        self._choices: dict[bytes, _Choice] = {}
 
     def choose(self, codes: Iterable[CachedCode], unlisted: Iterable[Namesake] = ()) -> bool:
-        """Choose for the new names in some code. Returns whether one of them does not use its exact
-        digest; fingerprints must then be taken again.
+        """Choose a digest for each name in ``codes`` that does not have one yet.
+
+        Returns whether any of these names uses a digest other than its exact one. If so, the
+        fingerprints must be recomputed.
 
         Args:
-            unlisted: results of a release that has stored no members. It is read if needed.
+            unlisted: results from a release that stored no members. It is iterated only if needed.
         """
         new = [pair for pair in _list_names(codes) if pair[0].exact not in self._choices]
         for name, keys in new:
@@ -100,13 +109,14 @@ class Namesakes:
         return any(self._choices[name.exact].digest != name.exact for name, _ in new)
 
     def apply(self, fingerprint: Fingerprint) -> Fingerprint:
-        """Return a fingerprint from ``fingerprint_code`` with the digest that was chosen for it."""
+        """Replace the digest of a ``fingerprint_code`` result with the digest chosen for its
+        name."""
         if (choice := self._choices.get(fingerprint.digest)) is None:
             return fingerprint
         return fingerprint._replace(digest=choice.digest, is_taken_over=choice.is_taken_over)
 
     def offer(self) -> list[str]:
-        """Warn of the results that this run could take over. Returns the warnings."""
+        """Warn about the cached results that this run could take over, and return the messages."""
         in_use = {choice.digest for choice in self._choices.values()}
         texts = []
         for choice in self._choices.values():
@@ -116,12 +126,14 @@ class Namesakes:
         return texts
 
     def note_run(self, owner: EntryOwner, codes: Iterable[CachedCode]) -> None:
-        """Store the members for the code of a run, and make the offers."""
+        """Store a member for each name in this run's code, and warn about results to take over."""
         for name, keys in _list_names(codes):
             if (choice := self._choices.get(name.exact)) is None:
                 continue
             for other in choice.others:
-                if not other.code:  # only the job's last run shows it, and that is replaced now
+                # This member is known only from the job's last-run record, which is being replaced,
+                # so store it now.
+                if not other.code:
                     self._save(owner, name, other.digest, other)
             stored = choice.member
             is_replaced = choice.is_taken_over and (stored and stored.digest) != choice.digest
@@ -163,7 +175,7 @@ class Namesakes:
 
 
 def _list_names(codes: Iterable[CachedCode]) -> list[tuple[Name, list[str]]]:
-    """Return each name in some code, with the keys of its results."""
+    """Return each distinct function name in ``codes``, with the cache keys of its results."""
     names: dict[bytes, Name] = {}
     keys: defaultdict[bytes, list[str]] = defaultdict(list)
     for code in codes:
@@ -189,12 +201,13 @@ def _describe(name: Name, digest: bytes, keys: list[str]) -> Namesake:
 
 
 def _describe_offer(name: Name, others: Sequence[Namesake]) -> str:
-    """Name the members that differ least."""
+    """Return the warning that offers to take over the results of the most similar members."""
     own = _describe(name, name.exact, [])
     differences: dict[str, list[str]] = {}
     pairs = ((_list_differences(other, own), _make_code(name, other)) for other in others)
     for found, code in sorted(pairs, key=lambda pair: len(pair[0]) or math.inf):
-        differences.setdefault(code, found)  # several names can have the same results
+        # Several names can share the same results, so keep only the closest match.
+        differences.setdefault(code, found)
     offers = " ".join(
         f"Since {'they' if number == 0 else 'others'} were stored, "
         f"{'; '.join(differences[code]) or _UNKNOWN_CHANGE}. If they are still right, pass "
@@ -229,5 +242,5 @@ def _list_differences(before: Namesake, now: Namesake) -> list[str]:
 
 
 def _without_roles(parts: dict[str, bytes]) -> dict[str, bytes]:
-    """The parts for roles only repeat that bound values differ."""
+    """Return the parts without the role parts, which only repeat that bound values differ."""
     return {name: part for name, part in parts.items() if not name.startswith(ROLE_PART)}

@@ -1,4 +1,4 @@
-"""Hands the outputs of stored stages to a job, as blocks of its input."""
+"""Passes the outputs of cached stages to a job, as input blocks."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from map_reduce.messages import BlockRef, CachedStage, ObjectTokens
 
 
 class _Adoption:
-    """Its pickle is an empty list of items. Reading it prepares a worker for the items after it,
-    whose pickles name the script's classes and markers as an earlier run did."""
+    """An object that unpickles as an empty list of items, and maps old tokens to current ones.
+
+    It is prepended to cached items whose pickles refer to the script's classes and markers by an
+    earlier run's tokens, so that the worker can load them.
+    """
 
     def __init__(self, earlier: ObjectTokens, current: ObjectTokens) -> None:
         self._tokens = earlier, current
@@ -28,9 +31,9 @@ class _Adoption:
 def restore_output(
     stage: CachedStage, store: StageStore, tokens: ObjectTokens, put: Callable[[bytes], BlockRef]
 ) -> CachedStage | None:
-    """Return a stored stage with the blocks of its output; None if some of it is gone or damaged.
+    """Upload a cached stage's output, and return the stage with references to these blocks.
 
-    Raises ClusterError.
+    Returns None if any of the output is missing or corrupt. Raises ClusterError.
     """
     stored = stage.stored
     assert stored is not None
@@ -49,10 +52,11 @@ def restore_output(
 def restore_bad_records(
     stage: CachedStage, store: StageStore, tokens: ObjectTokens, put: Callable[[bytes], BlockRef]
 ) -> CachedStage | None:
-    """Return a stored stage whose tally names blocks of this job. Raises ClusterError.
+    """Upload a cached stage's bad records, and return the stage with a tally that refers to them.
 
-    Returns None if some bad records are gone or are refusals of a store. Also if they have objects
-    of the script's classes as an earlier run named them, which only workers can rename.
+    Returns None if any bad records are missing, or are requests that a remote store rejected. It
+    also returns None if they refer to the script's classes by an earlier run's tokens, which only
+    workers can translate. Raises ClusterError.
     """
     stored = stage.stored
     assert stored is not None

@@ -1,4 +1,4 @@
-"""Tells people what a job reuses from the cache, and why it maps the rest."""
+"""Tells the user what a job reuses from the cache, and why it has to map the rest."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UNFINISHED = "not finished earlier, or no longer cached"
 
 
 class FeedHistory(NamedTuple):
-    """A feed now and in its last run, and by the keys of splits why their entries do not suit."""
+    """A feed's current and last run, and for each split key, why its cache entries are unusable."""
 
     run: FeedRun
     last: FeedRun | None
@@ -26,10 +26,11 @@ class FeedHistory(NamedTuple):
 
 
 class _Reuse(NamedTuple):
-    """How many of a feed's files or items are reused, and why the others are mapped.
+    """The number of a feed's files or items that are reused, and the reasons for mapping the
+    others.
 
     Attributes:
-        in_part: how many of the files that are mapped are also reused in part.
+        in_part: the number of mapped files that are partly reused.
     """
 
     unit: str
@@ -116,7 +117,7 @@ def _count_items(
 
 
 def _reason(name: bytes, history: FeedHistory) -> str:
-    """Say why a file is not in the cache as a whole."""
+    """Return the reason why a file is not completely cached."""
     run, last, _ = history
     if last is None or name not in last.files:
         return "new"

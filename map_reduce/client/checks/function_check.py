@@ -1,9 +1,9 @@
-"""Tries a job's functions on a node before the job is submitted.
+"""Tests a job's functions on a node before the job is submitted.
 
-Most first jobs fail when their functions are unpickled. So a node unpickles them once, before
-anything big is stored. For a job that sorts, it also maps a sample of the input, and returns the
-bounds between the ranges of its keys. Nodes also count the lines of large files in checks, which
-load none of the user's code.
+A user's first job most often fails when its functions are unpickled, so one node unpickles them
+before any large upload. For a job that sorts, the node also maps a sample of the input, and returns
+the boundaries of the key ranges. Checks are also used to count the lines of large files, in which
+case no user code is loaded.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from map_reduce.shipping.functions import pickle_functions
 log = logging.getLogger("map_reduce.client.function_check")
 
 CHECK_S_MAX = 10.0
-"""How long a submission waits at most for the check of its functions."""
+"""Maximum time that a submission waits for the check of its functions."""
 
 
 CHECK_POLL_S_MIN = 0.001
@@ -55,18 +55,18 @@ CHECK_POLL_S_MAX = 0.01
 
 
 CHECK_RETRY_S = 0.02
-"""Pause before all nodes are asked again; it doubles each time."""
+"""Initial delay before retrying the check on all nodes. It doubles with each round."""
 
 
 WORKERS_DIED_MAX = 2
 
 
 ENGINE_COUNTS_MAX = 64
-"""How many workers of an engine count lines at a time."""
+"""Maximum number of an engine's workers that count lines concurrently."""
 
 
 class FunctionCheck:
-    """Runs the checks of one job's functions, on any nodes but the ``avoided`` ones."""
+    """Runs the checks for one job's functions, on any node that is not in ``avoided``."""
 
     def __init__(
         self,
@@ -84,15 +84,15 @@ class FunctionCheck:
         self._numbers = itertools.count()
 
     def avoid(self, nodes: frozenset[Member]) -> None:
-        """Replace the nodes on which no check runs."""
+        """Replace the set of nodes on which checks must not run."""
         self._avoided = nodes
 
     def find_key_ranges(self, sample: tuple[Split, ...], ranges: int) -> Sampled:
-        """Have a node map the sample, and return the bounds between ranges of its keys.
+        """Map the sample on a node, and return the boundaries between the key ranges.
 
         Raises:
             BadKeyError: the keys cannot be ordered.
-            FunctionError: the functions do not unpickle.
+            FunctionError: the functions cannot be unpickled.
         """
         sampled = None
         problem = "it took too long"
@@ -113,17 +113,17 @@ class FunctionCheck:
         return sampled or Sampled(b"", 0)
 
     def run(self, sample: SampleWork | None = None) -> Sampled | None:
-        """Have a node unpickle the functions and map the sample. If its worker process dies, ask
-        the next node.
+        """Unpickle the functions and map the sample on a node, trying the next node if a worker
+        dies.
 
-        This finds errors early, and the key ranges for sorting. The job does not depend on it: if
-        no node has answered after ``CHECK_S_MAX``, the result is None, and the job is submitted.
-        A job that needs GPUs is not checked: its code must run only in workers that have them.
-        Nor are functions that stay in this process.
+        This detects errors early, and finds the key ranges for sorting. The job does not depend on
+        the check: if no node responds within ``CHECK_S_MAX``, the result is None and the job is
+        submitted anyway. A job that needs GPUs is not checked, because its code must run only in
+        workers that have them. Functions that run inline in this process are not checked either.
 
         Raises:
-            UserCodeError: the error that the node has found.
-            WorkerDiedError: two worker processes died; a single one could have another reason.
+            UserCodeError: the node found an error in the user's code.
+            WorkerDiedError: two workers died. A single death could have an unrelated cause.
         """
         if self._options.gpus_per_worker or self._session.inline is not None:
             return None
@@ -146,38 +146,46 @@ class FunctionCheck:
                     log.info("%s did not check the functions: %s", member, error)
             pause.wait(max(0.0, min(pause_s, deadline_s - time.monotonic())))
             pause_s *= 2
-        # Without a cluster, a worker is only slow to start, and the user has nothing to repair.
+        # Without a cluster, a timeout only means that a worker is slow to start, so the user has
+        # nothing to fix.
         level = logging.INFO if self._session.is_embedded else logging.WARNING
         text = "job %s: no node checked its functions within %g s"
         log.log(level, text, self._job_id, CHECK_S_MAX)
         return None
 
     def can_run_job(self, member: Member) -> bool:
-        """Whether the node is known to have slots, GPUs and packages for the job."""
+        """Return whether a node is known to have the slots, GPUs and packages that the job
+        needs."""
         capacity = self._session.loop_capacities.get(member)
         if capacity is None or member in self._avoided:
             return False
         return capacity.slots > 0 and capacity.gpus >= (self._options.gpus_per_worker or 0)
 
     def list_lanes(self, readers: Sequence[Member]) -> list[Member]:
-        """Return a node for each count of lines that can run at a time."""
+        """Return the usable readers, each repeated once per line count that it can run
+        concurrently."""
         each = (
             min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
         )
         return [member for member in readers if member not in self._avoided] * each
 
     def start_count(self, member: Member, work: CountWork) -> str:
-        """Have a node count lines, and return the id of this check. Raises ClusterError."""
+        """Start counting lines on a node, and return the id of the check. Raises ClusterError."""
         return self._start(member, self._stand_ins, count=work)
 
     def await_count(self, member: Member, check_id: str, wait_s: float) -> tuple[LineCount, ...]:
-        """Return the counts. Raises ClusterError, or the error that the node has met."""
+        """Wait for a node's line counts. Raises ClusterError, or the error that occurred on the
+        node."""
         return self._await_success(member, check_id, time.monotonic() + wait_s).counted
 
     @cached_property
     def _stand_ins(self) -> Functions:
-        """The functions for a count, which calls none. The job's own can be large, need GPUs, or
-        fail to load, which is for the job to report. The digest keeps the processes apart."""
+        """Placeholder functions to send with a line count, which does not call any.
+
+        The job's own functions can be large, need GPUs, or fail to load, which the job itself
+        should report. The placeholders' different digest keeps their workers separate from the
+        job's workers.
+        """
         if self._session.inline is not None:
             return self._functions
         pickled = pickle_functions(Job(max, max), private=self._session.is_private)

@@ -1,4 +1,4 @@
-"""Compares the installed packages that a job uses between the script and the nodes of a ring."""
+"""Compares the packages that a job uses between the script and the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
 AGREEMENT_VALID_S = 10.0
-"""How long the same nodes are not asked again for packages that were the same everywhere."""
+"""How long a check that found no package differences stays valid for the same nodes."""
 
 _agreed: WeakKeyDictionary[Session, tuple[object, float]] = WeakKeyDictionary()
-"""The nodes and modules that each session has last found to agree, and until when that holds."""
+"""For each session, the nodes and modules that last matched, and when that result expires."""
 
 _found: WeakKeyDictionary[Session, dict[tuple[object, str], float]] = WeakKeyDictionary()
-"""Until when each session takes it that all of these nodes have this module."""
+"""For each session, the expiry time of the finding that a set of nodes all have a module."""
 
 _said: set[tuple[str, str]] = set()
-"""The warnings of this process, each with the id of its cluster."""
+"""The findings that this process has already warned about, each with its cluster's id."""
 
 
 def check_packages(session: Session, modules: Collection[str], policy: str) -> frozenset[Member]:
-    """Report the differences in these top-level modules, and return the nodes to avoid.
+    """Report how these top-level modules differ on the nodes, and return the nodes to avoid.
 
     Args:
-        policy: ``Options.on_package_mismatch``.
+        policy: the value of ``Options.on_package_mismatch``.
 
     Raises:
         ConfigError: there are differences, and the policy is "fail".
@@ -86,10 +86,11 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
 
 
 def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozenset[Member]:
-    """Return the nodes that lack one of these modules, unless all nodes do.
+    """Return the nodes that are missing any of these modules, unless no node would remain.
 
     Raises:
-        ConfigError: no node has one of them. A node that is silent could have it.
+        ConfigError: a module is missing on every node. This is not raised if any node failed to
+            respond, because that node could have the module.
     """
     members = session.last_members
     found = _found.setdefault(session, {})
@@ -133,11 +134,15 @@ def _has_module(name: str) -> bool:
 
 
 def _stamp_if_on_path(module: str) -> FileStamp | None:
-    """Return the stamp of a module's file, if workers that see it can import it: they search the
-    script's import path after their own."""
+    """Return the stamp of one of a module's files, or None if the module is not on the import path.
+
+    Workers that see this file can import the module, because they search the script's import path
+    after their own.
+    """
     path = os.path.abspath(find_paths(module)[0])
     file = os.path.join(path, "client/__init__.py") if os.path.isdir(path) else path
-    if not os.path.isfile(file):  # a namespace package
+    # A namespace package has no __init__.py, so use any of its files.
+    if not os.path.isfile(file):
         files = (os.path.join(at, name) for at, _, names in os.walk(path) for name in names)
         file = next(files, "")
     if not file or os.path.dirname(path) not in import_path():
@@ -153,8 +158,11 @@ def _merge(modules: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
 def _find_lacking(
     modules: Collection[str], own: Collection[str], nodes: Mapping[Member, NodePackages]
 ) -> dict[str, set[Member]]:
-    """Return the nodes that cannot import each module. One that nobody has is no difference: code
-    often tries an import and does without."""
+    """Return, for each module, the nodes that cannot import it.
+
+    A module that is missing everywhere, including in the script, is not reported, because code
+    often tries an optional import and continues without it.
+    """
     lacking = {}
     for module in sorted(modules):
         without = {
@@ -170,8 +178,11 @@ def _find_lacking(
 def _choose_avoided(
     lacking: Mapping[str, set[Member]], nodes: Collection[Member]
 ) -> frozenset[Member]:
-    """Return the nodes that lack what others have, unless none would be left. The job may never
-    reach the import; if it does, its error names the package."""
+    """Return the nodes that are missing a module that other nodes have, unless no node would
+    remain.
+
+    The job may never execute the import. If it does, its error names the package.
+    """
     avoided = frozenset(
         member for without in lacking.values() if len(without) < len(nodes) for member in without
     )

@@ -1,17 +1,18 @@
-"""Finds the installed packages without which every call of a user's function must fail.
+"""Finds the installed packages without which every call of a user's function is certain to fail.
 
 There are two such cases:
 
-- The function begins with an import of the package, or of a module of the user that the script has
-  not loaded and that begins with one.
-- A module of the user begins with the import, and the function reads the imported name before its
-  first branch: itself, or in a function that it calls there. The import alone is no reason, because
-  workers skip a statement that fails in a module that the script has loaded (``module_loader.py``).
+- The function starts by importing the package. Or it starts by importing a user module that the
+  script has not loaded, and that module starts by importing the package.
+- A user module starts by importing the package, and the function reads the imported name before its
+  first branch, either directly or in a function that it calls there. The import alone is not
+  enough, because workers skip failing statements in modules that the script has loaded
+  (``module_loader.py``).
 
-Any other statement can make a package importable. So the imports after one do not count, and
-neither do those inside a function that is called. The user's modules that the script has loaded run
-first in a worker. If one of them has more than definitions, only its own first imports can count;
-if two have, none do.
+Any other statement could make a package importable. So imports that follow such a statement are
+ignored, as are imports inside a called function. The user modules that the script has loaded run
+first in a worker. If one of them contains more than definitions, only its own leading imports
+count. If two of them do, no imports count.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _FALSE_IN_WORKERS = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHE
 
 
 def find_certain_imports(function: object, used: UsedModules) -> Iterator[tuple[str, str]]:
-    """Yield installed top-level modules, each with the place of its import."""
+    """Yield each installed top-level module that ``function`` needs, with the import's location."""
     while isinstance(function, partial | types.MethodType):
         if isinstance(function, types.MethodType):
             function = function.__func__
@@ -88,7 +89,8 @@ def _runs_later(function: types.FunctionType) -> bool:
 
 
 def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str, str]:
-    """Return the globals that a worker can only get by a leading import, each with its package."""
+    """Map the globals that a worker can only get from a module's leading imports to their
+    packages."""
     imported: dict[str, str] = {}
     for module, variables in _parse_leading_imports(read_own_source(name) or ""):
         top = module.partition(".")[0]
@@ -99,7 +101,7 @@ def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str,
 
 
 def _find_package(value: Any) -> str:
-    """Return the package of a module, class or function; "" for values that are sent as data."""
+    """Return the package of a module, class or function, or "" for a value that is sent as data."""
     if issubclass(type(value), types.ModuleType):
         return str(value.__name__).partition(".")[0]
     is_named = issubclass(type(value), type | types.FunctionType | types.BuiltinFunctionType)
@@ -116,10 +118,11 @@ def _runs_code(own: set[str]) -> bool:
 
 @lru_cache(maxsize=256)
 def _only_defines(source: str) -> bool:
-    """Whether a module has nothing but imports, functions, classes and plain constants."""
+    """Return whether a module contains only imports, functions, classes and plain constants."""
     try:
         return all(map(_is_definition, ast.parse(source).body))
-    except SyntaxError:  # as below
+    except SyntaxError:
+        # A parser warning is raised as SyntaxError if the script turns warnings into errors.
         return False
 
 
@@ -139,14 +142,16 @@ def _is_definition(node: ast.stmt) -> bool:
 
 @lru_cache(maxsize=256)
 def _parse_leading_imports(source: str) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return the absolute imports with which a module begins, each with its variables."""
+    """Return the absolute imports at the start of a module, each with the names that it binds."""
     imports: list[tuple[str, tuple[str, ...]]] = []
     try:
         statements = ast.parse(source).body
-    except SyntaxError:  # a warning of the parser, if the script turns warnings into errors
+    except SyntaxError:
+        # A parser warning is raised as SyntaxError if the script turns warnings into errors.
         return ()
     for node in statements:
-        if getattr(node, "is_lazy", False):  # since Python 3.15
+        # Skip lazy imports (Python 3.15 and later), which do not run when the module is loaded.
+        if getattr(node, "is_lazy", False):
             continue
         if isinstance(node, ast.Import):
             imports += [(it.name, (it.asname or it.name.partition(".")[0],)) for it in node.names]

@@ -1,8 +1,8 @@
-"""Lists the modules without which the tasks of a run must fail.
+"""Lists the modules without which a run's tasks are certain to fail.
 
-Only what is certain is listed, because a run is refused for it (``package_check.py``). The modules
-that the script's functions refer to by global names are left out: without these the functions do
-not unpickle, so no record is mapped anyway.
+Only definite requirements are listed, because a run is rejected if one is missing
+(``package_check.py``). Modules that the script's functions refer to through global names are
+omitted: without them the functions cannot be unpickled, so no record would be mapped anyway.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 
 class NeededModule(NamedTuple):
-    """A module that tasks import.
+    """A module that a run's tasks need to import.
 
     Attributes:
-        package: its name for pip; "" for an import of the user, for which that is unknown.
-        purpose: completes "the run needs it …".
+        package: the name to pass to pip, or "" for a user's own import, whose package is unknown.
+        purpose: a phrase that completes the sentence "the run needs it …".
     """
 
     module: str
@@ -38,20 +38,21 @@ class NeededModule(NamedTuple):
 _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
 _COMPRESSIONS = {"zstd": (_ZSTD, (".zst", ".zstd")), "lz4": ("lz4", (".lz4",))}
-"""The module and the usual endings for each compression that needs a package."""
+"""The module and the usual file extensions for each compression format that needs a package."""
 
 _KINDS = {"table": "pyarrow", "batches": "pyarrow", "workbook": "openpyxl"}
-"""The module for each kind of records that needs a package."""
+"""The module that is needed to read each record kind, for the kinds that need a package."""
 
 
 def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[NeededModule]:
-    """Yield what the functions and the output need."""
+    """Yield the modules that the functions and the output format of a job or pipeline need."""
     if isinstance(work, Job):
         yield from _list_for_format(work.save_as)
         for own in (work.map, work.reduce):
             yield from list_for_function(own, used)
         return
-    from map_reduce.execution.pipeline import plan  # late: a job does not need it
+    # Imported lazily, because only pipelines need it.
+    from map_reduce.execution.pipeline import plan
 
     for stage in work.stages:
         if isinstance(stage.output, plan.WriteFiles):
@@ -67,17 +68,19 @@ def list_for_work(work: Job | PipelinePlan, used: UsedModules) -> Iterator[Neede
 
 
 def list_table_packages(work: Job | PipelinePlan) -> set[str]:
-    """Return the packages that tasks import, if they are installed, to make frames and tables."""
+    """Return the packages that tasks import, if installed, to build data frames and tables."""
     packages = {need.module for need in list_for_work(work, UsedModules())} - {_ZSTD}
     if packages and keeps_state(work):
-        return set()  # a function can set ``os.environ`` or ``sys.path`` for its own imports
+        # A function could set ``os.environ`` or ``sys.path`` before its own imports.
+        return set()
     if "pyarrow" in packages:
-        packages.add("pandas")  # pyarrow imports it when it makes an array of Python's values
+        # pyarrow imports pandas when it builds an array from Python values.
+        packages.add("pandas")
     return packages
 
 
 def list_for_function(function: object, used: UsedModules) -> Iterator[NeededModule]:
-    """Yield what every call of a user's function needs."""
+    """Yield the modules that every call of a user's function needs."""
     if used.installed:
         from map_reduce.client.checks.required_imports import (
             find_certain_imports,  # late: many use none
@@ -88,7 +91,10 @@ def list_for_function(function: object, used: UsedModules) -> Iterator[NeededMod
 
 
 def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
-    """Yield what the nodes need to read these splits. Files that the script sends are unpacked."""
+    """Yield the modules that the nodes need to read these splits.
+
+    Uploaded files need no decompression module, because the script decompresses them.
+    """
     files: list[FileText] = []
     kinds: dict[str, str] = {}
     for split in splits:
@@ -105,7 +111,8 @@ def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
         if module := _KINDS.get(kind):
             yield NeededModule(module, module, f"to read {path!r}")
     for scheme, path in schemes.items():
-        from map_reduce.readers.storage.remote import list_packages  # late: few jobs need it
+        # Imported lazily, because few jobs read remote files.
+        from map_reduce.readers.storage.remote import list_packages
 
         for module, package in list_packages(scheme).items():
             yield NeededModule(module, package, f"to read {path!r}")
@@ -117,7 +124,7 @@ def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
 
 
 def _detect_packing(file: FileText) -> str:
-    """Return the compression that a reader would undo: the first bytes decide, not the name."""
+    """Return the compression format that a reader would detect from the file's first bytes."""
     from map_reduce.readers.kinds import get_record_kind
     from map_reduce.readers.split_reader import open_split
     from map_reduce.readers.storage.compressed_files import HEAD_BYTES, detect_packing
@@ -127,7 +134,8 @@ def _detect_packing(file: FileText) -> str:
     try:
         with open_split(file) as opened:
             return detect_packing(opened.read_at(0, min(HEAD_BYTES, file.file_size)), file.path)
-    except InputError:  # the file's task reports that, or leaves the file out
+    except InputError:
+        # The file's task will report the error or skip the file.
         return ""
 
 

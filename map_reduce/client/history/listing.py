@@ -38,31 +38,33 @@ from map_reduce.messages import ENDED, PastJobLine
 from map_reduce.session.cluster import Session
 
 LISTED_MAX = 50
-"""Ended jobs in lists for people, unless they ask for all."""
+"""Maximum number of finished jobs to list, unless the user asks for all of them."""
 
 CUT_WIDTHS = (("name", 24), ("owner", 8), ("name", 10))
-"""The columns that are cut if rows are too long, in this order, and the widths that they keep."""
+"""The columns to truncate if rows are too wide, in order, each with its minimum width."""
 
 COLUMN_GAP = "  "
 
 
 def past_jobs(source: HistorySource, count: float = math.inf) -> list[JobInfo]:
-    """Return jobs that have ended, the latest first."""
+    """Return up to ``count`` finished jobs, most recent first."""
     return [_to_job_info(line) for line in list_past_lines(source, count)]
 
 
 def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
-    """Return the running jobs, then the ended ones, the latest first. Raises ClusterError."""
+    """Return the running jobs, then the finished jobs, most recent first. Raises ClusterError."""
     current = list_cluster_jobs(session)
     source = ClusterHistory(session)
     past = {info.id: info for info in past_jobs(source, len(current) + past_max)}
-    # A job that the cluster still keeps can be older than any number of deleted ones.
+    # A job that the cluster still stores can be older than any number of deleted jobs, so it may be
+    # necessary to read the entire history.
     if any(job.phase in (*ENDED, "watched") and job.id not in past for job in current):
         past = {info.id: info for info in past_jobs(source)}
     jobs = []
     for job in current:
         ended = past.pop(job.id, None)
-        # Other nodes than the master may not know yet that it has ended.
+        # Prefer the history, because nodes other than the master may not know yet that the job has
+        # finished.
         if ended is not None and not (ended.phase == "cancelled" and can_go_on(source, job.id)):
             job = replace(
                 job,
@@ -83,9 +85,9 @@ def all_jobs(session: Session, past_max: float = math.inf) -> list[JobInfo]:
 
 
 def _kept_jobs(session: Session) -> list[JobInfo]:
-    """Return the jobs that the cluster still has. Raises ClusterError."""
+    """Return the jobs that the cluster still stores. Raises ClusterError."""
     jobs = list_cluster_jobs(session)
-    # Just after a restart, only the history knows which jobs have ended.
+    # Right after a restart, only the history knows which jobs have finished.
     return all_jobs(session, 0) if any(job.phase == "watched" for job in jobs) else jobs
 
 
@@ -113,9 +115,9 @@ def format_job_list(
     everything: bool = False,
     scripts: bool = False,
 ) -> str:
-    """Return the text that ``map-reduce jobs`` prints. Raises NoNodeError, ClusterError.
+    """Return the output of ``map-reduce jobs``. Raises NoNodeError or ClusterError.
 
-    The JSON lists only jobs that the cluster still has, unless a program asks for ``everything``.
+    Unless ``everything`` is set, a cluster's JSON output lists only the jobs that it still stores.
     """
     past_max = math.inf if everything else 0 if as_json and not scripts else LISTED_MAX
     note = ""
@@ -149,7 +151,7 @@ def format_job_list(
 
 
 def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
-    """Return a row for each job, and details below it. Names are cut so that the rows fit."""
+    """Format a row for each job with details below it, truncating names to fit ``width``."""
     cells = [_cells(job) for job in jobs]
     widths = {head: max(len(head), *(len(row[head]) for row in cells)) for head in cells[0]}
     for head, width_min in CUT_WIDTHS:

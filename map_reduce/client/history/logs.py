@@ -1,4 +1,4 @@
-"""Fetches the lines that a job's tasks have printed from the nodes that ran them."""
+"""Fetches the output of a job's tasks from the nodes that ran them."""
 
 from __future__ import annotations
 
@@ -29,20 +29,23 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.session.cluster import Session
 
 FOLLOW_S = 0.5
-"""Pause between two requests for a running job's new lines."""
+"""Polling interval for the new output of a running job."""
 
 
 class LogLine(NamedTuple):
     """A line of a task's printed output, log messages or warnings."""
 
     task: str
-    """``map 3``, ``reduce 0``; ``task 0`` if the job has a single task; ``import`` if the line was
-    written while the functions were loaded."""
+    """The task that wrote the line, such as ``map 3`` or ``reduce 0``.
+
+    It is ``task 0`` if the job has a single task, and ``import`` if the line was written while the
+    functions were being loaded.
+    """
     attempt: int
-    """The attempt's number at this task, from 1."""
+    """The number of the task's attempt, starting at 1."""
     node: str
     time_s: float
-    """Since 1970, by the clock of that node."""
+    """The time of the line in seconds since 1970, according to the node's clock."""
     text: str
 
     def __str__(self) -> str:
@@ -50,10 +53,10 @@ class LogLine(NamedTuple):
 
 
 class JobLog:
-    """Reads the lines of a job's tasks from the nodes that ran them.
+    """Reads the output lines of a job's tasks from the nodes that ran them.
 
     Attributes:
-        silent: nodes that did not answer last time; their lines are missing.
+        silent: the nodes that did not respond to the last fetch, and whose lines are missing.
     """
 
     def __init__(self, session: Session, job_id: str) -> None:
@@ -65,19 +68,21 @@ class JobLog:
         self._duplicates = DuplicateLineFilter()
 
     def fetch_new(self, asked_max: int | None = None) -> list[LogLine]:
-        """Return the lines since the last call, by time.
+        """Return the lines that were written since the last call, sorted by time.
 
         Args:
-            asked_max: the maximum number of nodes to ask, starting with the oldest answers.
+            asked_max: the maximum number of nodes to query, starting with the least recently
+                queried.
 
         Raises:
-            ClusterError: no node answers.
+            ClusterError: no node responds.
         """
         fetched: list[tuple[float, Address, WrittenLine]] = []
         problems: list[str] = []
         self.silent = []
         if asked_max is None:
-            members = self._session.members()  # also those that joined a moment ago
+            # Request a fresh member list, to include nodes that have only just joined.
+            members = self._session.members()
         else:
             members = self._session.recent_members()
             by_age = sorted(members, key=lambda member: self._asked_s.get(member.address, 0.0))
@@ -88,7 +93,8 @@ class JobLog:
                 for line in self._fetch_from(member.address):
                     fetched.append((line.at_s, member.address, line))
             except ProtocolError:
-                continue  # a node of a version that keeps no lines
+                # The node runs an old version that does not store output.
+                continue
             except ClusterError as error:
                 self.silent.append(str(member.address))
                 problems.append(str(error))
@@ -102,15 +108,17 @@ class JobLog:
         ]
 
     def follow(self) -> Iterator[list[LogLine]]:
-        """Yield new lines until the job has ended. Raises as :meth:`fetch_new`."""
+        """Yield new lines until the job finishes. Raises the same errors as :meth:`fetch_new`."""
         poller = JobPoller(self._session, self._job_id, None)
-        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+        # This event is never set. Waiting on it is a sleep that Ctrl-C interrupts immediately.
+        pause = threading.Event()
         ended = False
         while not ended:
             asked_s = time.monotonic()
             try:
                 ended = poller.status(hold_s=FOLLOW_S).progress.phase in ENDED
-            except JobLostError:  # the job was released
+            except JobLostError:
+                # The job has been released.
                 ended = True
             yield self.fetch_new()
             if not ended:
@@ -133,11 +141,12 @@ def _omission_notice(before: WrittenLine, count: int) -> WrittenLine:
 
 
 def print_logs(address: str | None, certs: str | Path | None, prefix: str, *, follow: bool) -> None:
-    """Print the lines of a job's tasks, for ``map-reduce logs``.
+    """Print the output of a job's tasks, for ``map-reduce logs``.
 
     For a job that ran inside a script, print the last lines of the task that failed.
 
-    Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids begin so.
+    Raises NoNodeError, ClusterError or JobLostError, or ConfigError if ``prefix`` matches several
+    ids.
     """
     try:
         _print_from_cluster(address, certs, prefix, follow=follow)
@@ -161,7 +170,7 @@ def _print_from_cluster(
 
 
 def _print_from_script(prefix: str) -> bool:
-    """Print the kept lines of a script's job; return whether there is such a job."""
+    """Print the stored output of a job that ran inside a script. Return whether the job exists."""
     try:
         record = find_script_record(prefix)
     except JobLostError:

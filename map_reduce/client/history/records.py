@@ -1,4 +1,4 @@
-"""Looks up everything that is known of one job, even if its results are gone."""
+"""Looks up everything that is known about a job, even if its results have been deleted."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
 CANDIDATES_MAX = 1000
-"""Jobs whose ids have the same beginning; a message names some of them."""
+"""Maximum number of past jobs to fetch for an id prefix. An error message lists some of them."""
 
 
 LEFT_OUT_SHOWN_MAX = 10
 
 
 def status_to_past_job(status: JobStatus, command: str = "") -> PastJob:
-    """Convert a job's status to an entry of the history. Unknown times are 0.0."""
+    """Convert a job's status to a history entry. Unknown times are set to 0.0."""
     tally = status.tally
     return PastJob(
         status.job_id,
@@ -85,17 +85,18 @@ class JobRecord:
     Attributes:
         id, name: the same as on the job's handle.
         state: ``done``, ``failed``, ``cancelled``, or the current phase.
-        submitted_at_s, ended_at_s: seconds since 1970; None if unknown, or if the job still runs.
-        time_s: how long the job has taken.
-        counters: what your functions have counted.
-        skipped: the first records and keys that were skipped; ``skipped_total``: their number.
-        error_text: the error, and what to do about it; "" if the job did not fail.
-        output: the last lines that the failed task had written.
+        submitted_at_s, ended_at_s: seconds since 1970, or None if the time is unknown or the job is
+            still running.
+        time_s: the job's duration in seconds.
+        counters: the values of the counters that your functions have incremented.
+        skipped: the first records and keys that were skipped. ``skipped_total`` counts all of them.
+        error_text: the error message with any hint, or "" if the job did not fail.
+        output: the last lines that the failed task wrote.
         report: the cost of the job.
-        stages: the stages of a pipeline; other jobs have none.
-        owner: the name in the certificate of the client that submitted it, or else its user.
+        stages: the stages of a pipeline. Empty for other jobs.
+        owner: the name in the submitting client's certificate, or otherwise its user name.
         title: a display title with the job's name, input and script.
-        warnings: the text of each :class:`~map_reduce.errors.MapReduceWarning` of the run.
+        warnings: the message of each :class:`~map_reduce.errors.MapReduceWarning` of the run.
     """
 
     id: str
@@ -122,20 +123,22 @@ class JobRecord:
 
     @property
     def error(self) -> MapReduceError | None:
-        """The exception that ``result()`` raised or would raise; None if the job did not fail."""
+        """The exception that ``result()`` raised or would raise, or None if the job did not
+        fail."""
         return None if self._failure is None else to_exception(self._failure)
 
     @property
     def failed_calls(self) -> list[FailedCall]:
-        """Calls that can be made :func:`again <map_reduce.client.history.replay.replay_call>`."""
+        """The failed calls that :func:`~map_reduce.client.history.replay.replay_call` can
+        repeat."""
         return list_failed_calls(self._failure, self._tally)
 
     def explain(self) -> Explanation:
-        """Return how the job was split, how much data it moved and how evenly."""
+        """Return a report on how the job was split, how much data it moved, and how evenly."""
         return explain_measured(self._figures, self._progress, combines=None, tally=self._tally)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return plain values, for JSON."""
+        """Return the record as a dict of JSON-serializable values."""
         values = {
             name: getattr(self, name)
             for name in self.__dataclass_fields__
@@ -147,7 +150,8 @@ class JobRecord:
         return plain
 
     def __str__(self) -> str:
-        """Return all of it for a terminal. Names from other users cannot move the cursor."""
+        """Format the record for a terminal, neutralising control characters in other users'
+        text."""
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
         rows = [("job", short_id(self.id)), ("name", self.name)]
         rows += [row for row in (("title", self.title), ("owner", self.owner)) if row[1]]
@@ -175,7 +179,8 @@ class JobRecord:
                 for skipped in self.skipped[:LEFT_OUT_SHOWN_MAX]
             ]
         lines = [f"{label:<11}{printable(text)}".rstrip() for label, text in rows]
-        if self.stages and self.state != "done":  # otherwise the explanation lists them
+        # For a successful job, the explanation below lists the stages.
+        if self.stages and self.state != "done":
             lines += ["", *format_stage_lines(self.stages)]
             has_reused = bool(self._figures.records_reused)
             if steps := format_step_lines(list_steps(self._tally.steps), has_reused=has_reused):
@@ -194,12 +199,12 @@ class JobRecord:
 
 
 def find_cluster_record(session: Session, prefix: str) -> JobRecord:
-    """Return what a cluster knows of the job whose id starts with ``prefix``.
+    """Return the cluster's record of the job whose id starts with ``prefix``.
 
     Raises:
-        JobLostError: no job has such an id.
-        ConfigError: several ids start so; the message names them.
-        ClusterError: no node answers.
+        JobLostError: no job id starts with the prefix.
+        ConfigError: several job ids start with the prefix. The message lists them.
+        ClusterError: no node responds.
     """
     source = ClusterHistory(session)
     job_id = find_any_job(session, prefix)
@@ -210,14 +215,16 @@ def find_cluster_record(session: Session, prefix: str) -> JobRecord:
     try:
         status = JobPoller(session, job_id, None).status(tally=True)
     except JobLostError:
-        past = find_past_job(source, job_id)  # it can have been released since the first look
+        # The job may have been released since the first lookup, so check the history again.
+        past = find_past_job(source, job_id)
         if past is None:
             raise _unknown_job_error(prefix) from None
         return _to_record(past, replicas)
     now_s = time.time()
     progress = status.progress
     ended_at_s = now_s if progress.phase in ENDED else 0.0
-    # A job that waits for the nodes of its record has no master that knows its time.
+    # While a job waits for the nodes that store its record, it has no master that knows its elapsed
+    # time.
     submitted_at_s = now_s - progress.elapsed_s if progress.elapsed_s else 0.0
     times = {"submitted_at_s": submitted_at_s, "ended_at_s": ended_at_s}
     return _to_record(msgspec.structs.replace(status_to_past_job(status), **times), replicas)
@@ -228,29 +235,30 @@ def _is_listed(session: Session, job_id: str) -> bool:
 
 
 def find_job_to_cancel(session: Session, prefix: str) -> str:
-    """Return the id of a job that the cluster has, or of a loop whose script can still return.
+    """Resolve an id prefix to a job in the cluster, or to a loop whose script may still reconnect.
 
-    Raises as ``find_job``.
+    Raises the same errors as ``find_job``.
     """
     try:
         return find_job(session, prefix)
     except JobLostError:
-        with suppress(JobLostError):  # then the first error is raised
+        # If the history does not have the job either, re-raise the original error.
+        with suppress(JobLostError):
             if can_go_on(ClusterHistory(session), job_id := find_any_job(session, prefix)):
                 return job_id
         raise
 
 
 def find_any_job(session: Session, prefix: str) -> str:
-    """Return the id of a job that the cluster has or remembers.
+    """Resolve an id prefix to a job that is either in the cluster or in its history.
 
-    Raises as :func:`find_cluster_record`.
+    Raises the same errors as :func:`find_cluster_record`.
     """
     return _resolve_prefix(ClusterHistory(session), prefix, lambda: list_cluster_jobs(session))
 
 
 def find_script_record(prefix: str) -> JobRecord:
-    """Return what is known of a job that ran inside a script."""
+    """Return the record of a job that ran inside a script, given a prefix of its id."""
     source = open_script_history()
     past = find_past_job(source, _resolve_prefix(source, prefix, list))
     if past is None:
@@ -264,7 +272,7 @@ def find_job_record(
     prefix: str,
     on_connect: Callable[[Session], None] = lambda session: None,
 ) -> JobRecord:
-    """Return what ``map-reduce show`` prints, about a job of the cluster, or else of a script."""
+    """Return the record for ``map-reduce show``, from the cluster or else the scripts' history."""
     try:
         session = open_cluster(address, certs)
     except NoNodeError:
@@ -331,7 +339,7 @@ def _to_record(job: PastJob, replicas: int) -> JobRecord:
 
 
 def build_job_report(job: PastJob, replicas: int) -> JobReport:
-    """Return what the job has cost."""
+    """Return the cost report of a past job."""
     return JobReport.of(job, replicas=replicas, time_s=job_duration_s(job))
 
 
@@ -339,8 +347,9 @@ class Skipped(NamedTuple):
     """A record or key that was skipped."""
 
     where: str
-    """Such as "line 17 of /data/a.txt", "item 3", "key 'x'"."""
+    """The location of the record or key, such as "line 17 of /data/a.txt", "item 3" or "key 'x'".
+    """
     record: str
-    """The record's repr, cut to 200 characters; "" for keys, and if it is not known."""
+    """The record's repr, truncated to 200 characters. Empty for keys, or if it is unknown."""
     error: str
-    """The error, cut to 500 characters."""
+    """The error message, truncated to 500 characters."""

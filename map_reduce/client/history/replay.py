@@ -1,10 +1,12 @@
-"""Calls a job's function again with the record at which it failed.
+"""Calls a job's function again with the record that made it fail.
 
-The call is repeated in this process, where a debugger can stop at the error. The worker process
-sends the arguments of the call, if they are short, with the failure or the skipped record. So
-they are kept as long as the job is remembered, even if its data is gone. The program has the
-functions itself; for ``map-reduce replay`` it leaves a copy in the user's state folder. That
-copy and the calls lack the values of secret variables, which are taken from the environment again.
+The call is repeated in this process, so that a debugger can stop at the error. If the call's
+arguments are small, the worker sends them along with the failure or the skipped record. They are
+therefore available for as long as the job is in the history, even after its data has been deleted.
+
+The submitting program has the functions already. For ``map-reduce replay``, it saves a copy in the
+user's state folder. The values of secret variables are removed from that copy and from the calls,
+and are restored from the environment.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from map_reduce.util.user_folders import state_folder
 from map_reduce.util.user_warnings import no_warnings
 
 JOBS_MAX = 50
-"""Jobs whose functions are kept."""
+"""Maximum number of jobs whose functions are stored for replay."""
 
 _CALLERS = (
     "map_reduce.cli",
@@ -49,29 +51,32 @@ _CALLERS = (
     "asyncio",
     "concurrent.futures",
 )
-"""The packages whose frames come before the user's function in a traceback."""
+"""The packages whose frames precede the user's function in a traceback."""
 
 BYTES_MAX = 16 << 20
-"""Largest size of one job's functions."""
+"""Maximum pickled size of the functions that are stored for one job."""
 
 
 class FailedCall(NamedTuple):
-    """The arguments with which a user's function has failed."""
+    """A failed call of a user's function: a description of its record, and its pickled
+    arguments."""
 
     where: str
     pickled: bytes
 
 
 def list_failed_calls(failure: Failure | None, tally: Tally) -> list[FailedCall]:
-    """Return the call that ended the job, then those of skipped records and keys."""
+    """Return the call that failed the job, followed by the calls for skipped records and keys."""
     ended = [] if failure is None else [FailedCall("the failure", failure.call)]
     skipped = [FailedCall(f"{bad.where}: {bad.record}", bad.call) for bad in tally.skipped]
     return [call for call in ended + skipped if call.pickled]
 
 
 def select_call(calls: list[FailedCall], number: int) -> FailedCall:
-    """Return the call with this number, from 1. Raises JobError if there is none at all, and
-    ConfigError if there are fewer."""
+    """Return the failed call with the given one-based number.
+
+    Raises JobError if there are no failed calls, and ConfigError if the number is out of range.
+    """
     if not calls:
         raise JobError(
             "there is nothing to replay: no record of this job failed in map or reduce, or the "
@@ -86,11 +91,11 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
     """Call the function again with the same arguments, and return its result.
 
     Args:
-        pdb: if the function raises, open the debugger at that line, and then return None.
+        pdb: if the function raises, open the debugger at the failing line, and then return None.
 
     Raises:
-        JobError: the arguments hold a secret that this process lacks.
-        Exception: what the function raises.
+        JobError: the arguments contain a secret that is not available in this process.
+        Exception: any exception that the function raises.
     """
     phase, arguments = unpickle(_reveal(call.pickled, "the record"))
     function = map if phase == "map" else reduce
@@ -100,7 +105,7 @@ def replay_call(call: FailedCall, map: Any, reduce: Any, *, pdb: bool) -> Any:
     except Exception as error:
         if not pdb:
             raise
-        import pdb as debugger  # noqa: T100  the user asks for it
+        import pdb as debugger  # noqa: T100  the user requested the debugger
 
         print_user_traceback(error)
         debugger.post_mortem(error.__traceback__)
@@ -115,7 +120,7 @@ def _reveal(data: bytes, what: str) -> bytes:
 
 
 def print_user_traceback(error: Exception) -> None:
-    """Print an exception of the user's function, with the calls inside that function only."""
+    """Print the traceback of an exception in user code, omitting the library's leading frames."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__package__") in _CALLERS:
         frames = frames.tb_next
@@ -127,12 +132,13 @@ def _replay_folder() -> Path:
 
 
 def store_functions(job_id: str, job: Job) -> None:
-    """Store the functions for another program of this user, without the secrets of the environment
-    and of ``sys.argv``.
+    """Store a job's functions, so that another program of the same user can replay its calls.
+
+    Secrets from the environment and from ``sys.argv`` are removed.
 
     Raises:
-        OSError: the state folder cannot be written to.
-        FunctionError: the functions do not pickle any more.
+        OSError: the state folder is not writable.
+        FunctionError: the functions can no longer be pickled.
     """
     data = pickle_functions(job)
     if len(data) > BYTES_MAX:
@@ -151,15 +157,15 @@ def store_functions(job_id: str, job: Job) -> None:
 
 
 def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any]:
-    """Return the map and reduce functions of a job.
+    """Load and return the stored map and reduce functions of a job.
 
     Args:
-        alone: this process does nothing else. So it can behave like a worker process of the job,
-            with the modules and settings that the job needs.
+        alone: whether this process does nothing else. If so, it is set up like one of the job's
+            workers, with the modules and settings that the job needs.
 
     Raises:
-        JobError: the functions are not stored on this machine, or hold a secret that this process
-            lacks.
+        JobError: the functions are not stored on this machine, or contain a secret that is not
+            available in this process.
         FunctionError: the functions cannot be loaded here.
     """
     try:
@@ -174,7 +180,8 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
         PROCESS.become_worker()
     try:
         map, reduce, *_ = pickle.loads(data)
-    except Exception as error:  # a user's module can raise anything on import
+    except Exception as error:
+        # A user's module can raise any exception when it is imported.
         raise FunctionError(
             f"the functions of job {job_id} cannot be unpickled here: {error}"
         ) from error
@@ -182,7 +189,8 @@ def load_stored_functions(job_id: str, *, alone: bool = False) -> tuple[Any, Any
 
 
 def store_for_replay(job_id: str, job: Job | None, calls: list[FailedCall]) -> None:
-    """Store the functions if there is a call to repeat; a full disk is no reason to fail."""
+    """Store the functions if there is a call to replay. Errors such as a full disk are ignored."""
     if job is not None and calls:
-        with suppress(OSError, FunctionError), no_warnings():  # the submission has warned
+        # Suppress warnings, because they were already shown when the job was submitted.
+        with suppress(OSError, FunctionError), no_warnings():
             store_functions(job_id, job)

@@ -1,4 +1,4 @@
-"""Reads past jobs from a cluster, or from the files that scripts leave on this machine."""
+"""Reads past jobs from a cluster, or from the history files that scripts write on this machine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from map_reduce.util.redaction import redact_links
 from map_reduce.util.user_folders import history_folder
 
 ASKED_MAX = 3
-"""Nodes that are asked for a list, because a node that has just started may lack some jobs."""
+"""Maximum number of nodes to query for past jobs. A node that has just started may miss some."""
 
 
 class HistorySource(Protocol):
@@ -41,10 +41,10 @@ class HistorySource(Protocol):
 
 
 class ClusterHistory:
-    """Jobs that the nodes of a cluster remember.
+    """The history of past jobs that a cluster's nodes store.
 
     Raises:
-        ClusterError: from each method, if no node answers.
+        ClusterError: from any method, if no node responds.
     """
 
     def __init__(self, session: Session) -> None:
@@ -52,8 +52,11 @@ class ClusterHistory:
         self._best_informed: Address | None = None
 
     def list_jobs(self, message: ListPastJobs) -> PastJobLines:
-        """The first call finds the node that knows the most jobs; later calls ask only that
-        node."""
+        """Return a page of past jobs.
+
+        The first call finds the node that knows the most jobs, and later calls query only that
+        node.
+        """
         best: PastJobLines | None = None
         problems: list[str] = []
         addresses = [member.address for member in self._session.recent_members()]
@@ -61,7 +64,8 @@ class ClusterHistory:
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
                 reply = self._session.peers.request(address, message, PastJobLines)
-            except ProtocolError:  # a node of a version that remembers nothing
+            except ProtocolError:
+                # The node runs an old version that has no history.
                 reply = PastJobLines((), False)
             except ClusterError as error:
                 problems.append(str(error))
@@ -77,8 +81,8 @@ class ClusterHistory:
         return best
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:
-        """Return the answer of the first node that knows all these jobs, or else of the last
-        node."""
+        """Return the response of the first node that knows all these jobs, or else the last
+        response."""
         reply = None
         problems = []
         for member in self._session.members():
@@ -96,7 +100,7 @@ class ClusterHistory:
 
 
 def open_script_history() -> History:
-    """Return the jobs that this user's scripts have run without a cluster."""
+    """Open the history of the jobs that this user's scripts have run without a cluster."""
     config = NodeConfig.from_environment()
     return History(
         history_folder(),
@@ -109,8 +113,10 @@ def open_script_history() -> History:
 def list_past_lines(
     source: HistorySource, count: float = math.inf, prefix: str = ""
 ) -> list[PastJobLine]:
-    """Return the latest ended jobs whose ids start with ``prefix``. Their names are redacted,
-    because earlier versions stored them with secrets."""
+    """Return the most recently finished jobs whose ids start with ``prefix``.
+
+    Job names are redacted, because earlier versions stored them with secrets.
+    """
     lines: list[PastJobLine] = []
     message = ListPastJobs(math.inf, "", prefix)
     while len(lines) < count:
@@ -126,9 +132,9 @@ def list_past_lines(
 
 
 def job_duration_s(job: PastJobLine | PastJob) -> float:
-    """Return the time that the last master measured.
+    """Return a job's duration, as measured by its master.
 
-    After several masters, it is the difference between the clocks of two machines.
+    After a takeover, the duration is the difference between the clocks of two machines.
     """
     if job.epoch <= 1 or not job.submitted_at_s:
         return job.progress.elapsed_s
@@ -136,16 +142,17 @@ def job_duration_s(job: PastJobLine | PastJob) -> float:
 
 
 def can_go_on(source: HistorySource, job_id: str) -> bool:
-    """Whether this is a loop that has ended only because its script was absent."""
+    """Return whether a job is a loop that was stopped only because its script was unreachable."""
     past = find_past_job(source, job_id)
     return past is not None and past.failure == SCRIPT_ABSENT
 
 
 def find_past_job(source: HistorySource, job_id: str) -> PastJob | None:
-    """Return what is remembered of a job that has ended; None if nothing is."""
+    """Return the history entry of a finished job, or None if there is none."""
     for line in source.get_lines(GetPastJobs((job_id,))).lines:
         try:
             return redact_entry(decode_entry(line))
         except ProtocolError:
-            continue  # the line is damaged; the job may still be there
+            # Skip a corrupt line. The job may still be available elsewhere.
+            continue
     return None

@@ -1,9 +1,10 @@
-"""Takes the sample of an input from which the cost of a job is estimated.
+"""Takes the input sample from which a job's cost is estimated.
 
-The sample is the beginning of a few evenly spaced splits, or of the small files that share one:
-whole lines, or neighbouring items. So it has the same neighbours as a split, and shows
-differences between the parts of an input. It misses order or clusters that are shorter than the
-distance between two pieces. Sorting jobs sample single records instead (``key_ranges.py``).
+The sample consists of whole lines or consecutive items from the start of a few evenly spaced
+splits, or of the small files that share a split. It therefore has the same locality as a real
+split, and reveals differences between regions of the input. It misses orderings or clusters that
+are shorter than the distance between two sampled chunks. Jobs that sort sample individual records
+instead (``key_ranges.py``).
 """
 
 from __future__ import annotations
@@ -48,12 +49,13 @@ PIECE_ITEMS_MAX = 25_000
 
 
 class SampleInput(msgspec.Struct, frozen=True):
-    """Pieces of an input, each of which becomes a split.
+    """A sample of an input, which can be run as an input itself.
 
     Attributes:
-        split_bytes: sizes of the splits of the whole input; an estimate for items.
-        scale: the size of the whole input divided by that of the sample, in bytes or items.
-        text: a description of the sample, for people.
+        pieces: the sampled chunks, each of which becomes a split.
+        split_bytes: the split sizes of the entire input. For items, these are estimates.
+        scale: the size of the entire input divided by the size of the sample, in bytes or items.
+        text: a human-readable description of the sample.
     """
 
     pieces: tuple[TextBlock | Split, ...]
@@ -66,10 +68,10 @@ class SampleInput(msgspec.Struct, frozen=True):
 def sample_inputs(
     sources: Sequence[AnyInput], share: float, slots: int, items_per_chunk: int
 ) -> SampleInput:
-    """Return a sample of about ``share`` of each input, within bounds.
+    """Return a sample of about the fraction ``share`` of each input, within fixed size limits.
 
     Raises:
-        InputTypeError: an input is an iterator or a pipe, so the job would miss the sample.
+        InputTypeError: an input is an iterator or a pipe, so sampling would consume its records.
         InputError: a file cannot be read.
     """
     samples = [_sample_source(source, share, slots, items_per_chunk) for source in sources]
@@ -94,7 +96,7 @@ def _sample_source(source: AnyInput, share: float, slots: int, items_per_chunk: 
 
 
 def _evenly_spaced(count: int, pieces: int = PIECES) -> list[int]:
-    """Return up to ``pieces`` numbers from 0 … ``count`` - 1, evenly spaced."""
+    """Return up to ``pieces`` evenly spaced indices from ``range(count)``."""
     pieces = min(pieces, count)
     return [count * number // pieces for number in range(pieces)]
 
@@ -150,8 +152,7 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
 
 
 def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
-    """Return whole lines from the beginning of a split, and their size in the file; None if there
-    are none."""
+    """Return a split's first lines and their size in the file, or None if the split is empty."""
     blocks = text_splits.read_split_blocks(split, size)
     block = next(blocks, None)
     if block is None:
@@ -159,7 +160,8 @@ def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
     if kinds.get_record_kind(block.format).is_table:
         return block, max(1, block.bytes_in)
     if not block.packed:
-        last = next(blocks, None)  # the rest of a long line, if the split ends there
+        # If the split ends after a long line, the next block can hold the rest of that line.
+        last = next(blocks, None)
         if last is not None and len(block.data) + len(last.data) <= size:
             block = msgspec.structs.replace(block, data=block.data + last.data)
         return block, len(block.data)
@@ -182,7 +184,8 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
     pieces = []
     taken_bytes = 0
     for first, run in _read_runs(records, starts, size):
-        taken_bytes += len(pickle_items(run, first, source.keyed))  # the size in the job
+        # Measure the items as the real job would pickle them, before indices are added.
+        taken_bytes += len(pickle_items(run, first, source.keyed))
         pairs: Sequence[Any] = run
         if not source.keyed:
             pairs = run.sample() if isinstance(run, DataFrameRows) else [*enumerate(run, first)]
@@ -197,7 +200,7 @@ def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: 
 
 
 def _read_runs(records: Any, starts: list[int], size: int) -> Iterator[tuple[int, Sequence[Any]]]:
-    """Yield up to ``size`` neighbouring records for each start, none of them twice."""
+    """Yield (start, records) with up to ``size`` consecutive records per start, without overlap."""
     ends = [*starts, len(records)][1:]
     if isinstance(records, Sequence):
         for start, end in zip(starts, ends, strict=True):

@@ -1,11 +1,11 @@
-"""Samples records from all parts of an input, to divide the keys of a sorting job into ranges.
+"""Samples records from an entire input, in order to divide a sorting job's keys into ranges.
 
-They are spread evenly, over items by number and over text by bytes, so that they represent an
-input that is already sorted, or whose parts differ. Line numbers between the beginnings of files
-are estimates. The choice of records only affects how even the ranges are.
+The samples are evenly spaced, by index for items and by byte offset for text, so that they are
+representative even if the input is already sorted or its regions differ. Line numbers in the middle
+of a file are estimates. The choice of records affects only how balanced the ranges are.
 
-The records are shuffled, always in the same way, so that if time runs out, those that were
-mapped are also from all parts.
+The records are shuffled deterministically. So if time runs out, the records that have been mapped
+still cover the entire input.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from map_reduce.scheduling.jobs.partitioning import PARTITION_INPUT_BYTES
 from map_reduce.shipping.items import pickle_items
 
 POSITIONS_MIN, POSITIONS_MAX = 32, 1024
-"""The fewest and the most places in files from which records are taken."""
+"""Minimum and maximum number of file positions from which records are sampled."""
 
 
 RING_SPLITS_MAX = 8
-"""Splits that are read if the input is already in the ring."""
+"""Maximum number of splits to sample from an input that is already stored in the DHT."""
 
 
 INPUTS_MAX = 32
@@ -49,9 +49,9 @@ def sample_for_sorting(
     sources: Sequence[AnyInput | SampleInput],
     count: text_splits.LineCounter = text_splits.count_nothing,
 ) -> tuple[Split, ...]:
-    """Return sampled records of all inputs, as splits.
+    """Return records sampled from all inputs, in the form of splits.
 
-    Items must have been read already, through :func:`.reservoir.with_reservoir`.
+    An input of items must already have been read through :func:`.reservoir.with_reservoir`.
     """
     splits = tuple(split for source in sources for split in _sample_source(source, count))
     return _thin_splits(splits, INPUTS_MAX)
@@ -74,19 +74,19 @@ def _sample_source(
 
 
 def _thin_splits(splits: tuple[Split, ...], count_max: int = RING_SPLITS_MAX) -> tuple[Split, ...]:
-    """Return a few splits, evenly spaced; the job reads the beginning of each."""
+    """Select at most ``count_max`` evenly spaced splits. The job reads the start of each."""
     return splits[:: -(-len(splits) // count_max) or 1]
 
 
 def sample_frame_rows(rows: DataFrameRows) -> tuple[InlineItems]:
-    """Return some rows of a data frame."""
+    """Return a split with evenly spaced rows of a data frame."""
     every = -(-len(rows) // RECORDS_MAX) or 1
     records = [(index, row, "", index) for index, row in rows.sample(every)]
     return _to_split(records[:: -(-pickled_size(records) // BYTES_MAX)])
 
 
 def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
-    """Return records of a sample, whose pieces already come from all parts of the input."""
+    """Return splits for sorting from a cost sample, which already covers the entire input."""
     splits: list[Split] = []
     records: list[SampledRecord] = []
     for piece in sample.pieces:
@@ -100,7 +100,7 @@ def sample_pieces(sample: SampleInput) -> tuple[Split, ...]:
 def sample_file_lines(
     files: FileInput, count: text_splits.LineCounter = text_splits.count_nothing
 ) -> tuple[InlineItems]:
-    """Return lines of files. Unreadable files are skipped, because the job will report them."""
+    """Return a split with sampled lines. Read errors are ignored, since the job reports them."""
     records: list[SampledRecord] = []
     positions = _count_positions(files)
     length = BYTES_MAX // POSITIONS_MIN
@@ -111,9 +111,10 @@ def sample_file_lines(
 
 
 def _count_positions(files: FileInput) -> int:
-    """Return from how many places to take records: one for each partition, if places are cheap.
+    """Return the number of file positions to sample: one per partition, if seeking is cheap.
 
-    If the input is in the order of its keys, all between two places becomes one partition."""
+    If the input is sorted by key, all records between two positions end up in the same partition.
+    """
     kind = kinds.get_record_kind(files.format)
     if files.stored or not (kind.is_text and kind.unit):
         return POSITIONS_MIN

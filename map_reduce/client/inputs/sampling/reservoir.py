@@ -1,7 +1,7 @@
-"""Keeps an evenly spaced sample of items while they are read.
+"""Retains an evenly spaced sample of items while they are being read.
 
-An iterator can be read only once. So the records by which a sorting job chooses its key ranges
-are set aside while the input is split.
+An iterator can be read only once, so the records from which a sorting job chooses its key ranges
+have to be collected while the input is being split.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ BYTES_MAX = 1 << 20
 
 
 SampledRecord = tuple[Any, Any, str, int]
-"""A record's key and value, and the file and number that it comes from."""
+"""A sampled record, as (key, value, source file, record number)."""
 
 
 _BYTES_GUESSED = 1 << 10
 
 
 class ItemReservoir:
-    """Yields the records of an input, and keeps some of them. It can be iterated once."""
+    """A single-use iterable that yields an input's records and retains a sample of them."""
 
     def __init__(self, source: ItemInput) -> None:
         self._source = source
-        self._kept: list[tuple[Any, int, int]] = []  # with their numbers and sizes
+        # Each entry has a record, its index, and its pickled size.
+        self._kept: list[tuple[Any, int, int]] = []
         self._kept_bytes = 0
         self._every = 1
 
@@ -51,7 +52,7 @@ class ItemReservoir:
             index += every
 
     def sample(self) -> list[SampledRecord]:
-        """Return the records that were kept so far."""
+        """Return the records that have been sampled so far."""
         return [self._as_sampled(record, index) for record, index, _ in self._kept]
 
     def _as_sampled(self, record: Any, index: int) -> SampledRecord:
@@ -72,9 +73,9 @@ class ItemReservoir:
 
 
 def with_reservoir(source: ItemInput) -> ItemInput:
-    """Return the same input, which keeps a sample while it is read.
+    """Wrap an input so that it retains a sample of its items while it is read.
 
-    A data frame needs no reservoir, because any of its rows can be read later.
+    A data frame is returned unchanged, because its rows can be accessed again later.
     """
     if isinstance(source.records, DataFrameRows):
         return source
@@ -82,8 +83,8 @@ def with_reservoir(source: ItemInput) -> ItemInput:
 
 
 def pickled_size(record: SampledRecord | list[SampledRecord]) -> int:
-    """Return the size of the record's pickle in bytes, or a guess if it does not pickle."""
+    """Return the record's pickled size in bytes, or an estimate if plain pickle fails on it."""
     try:
         return len(pickle.dumps(record, pickle.HIGHEST_PROTOCOL))
-    except Exception:  # noqa: BLE001  measured when it is sent, if plain pickle fails
+    except Exception:  # noqa: BLE001  the real size is measured when the record is sent
         return _BYTES_GUESSED

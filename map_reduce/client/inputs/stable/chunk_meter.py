@@ -1,7 +1,8 @@
-"""Measures the chunks of an iterator, whichever of its items had to be copied.
+"""Measures the chunks of an iterator, regardless of which of its items had to be copied.
 
-Sizes decide where chunks end, so cache keys depend on this rule: if an input repeats or changes one
-of its first items, each of its items counts in full. Otherwise, an object counts once in a chunk.
+The sizes determine the chunk boundaries, so cache keys depend on the following rule. If an input
+repeats or mutates one of its first items, every item counts with its full size. Otherwise, each
+object counts only once per chunk.
 """
 
 from __future__ import annotations
@@ -21,14 +22,15 @@ from map_reduce.shipping.items import pickle_items
 
 
 class ChunkMeter:
-    """Takes all batches of one input, or of several zipped ones, in their order."""
+    """Measures the batches of one input, or of zipped inputs. It must see all batches in order."""
 
     def __init__(self) -> None:
         self._first: list[Any] = []
-        self._counts_in_full: list[bool] = []  # for each input
+        # For each zipped input, whether every item counts with its full size.
+        self._counts_in_full: list[bool] = []
 
     def measure(self, batch: Sequence[Any], sent_bytes: int) -> int:
-        """Return the size that counts for a batch whose pickle has ``sent_bytes``."""
+        """Return the batch size that determines chunk boundaries, given its actual pickled size."""
         if type(batch) is not list:
             return sent_bytes
         if len(self._first) < FIRST_ITEMS:

@@ -1,20 +1,20 @@
-"""Cuts files at places that depend only on the bytes before them, and hashes the parts.
+"""Splits files at boundaries that depend only on the preceding bytes, and hashes the parts.
 
-A file is cut after the first record that reaches each of some fixed offsets. So a log that has
-grown keeps all of its parts but the last::
+A boundary is placed after the first record that reaches each of a fixed series of offsets. So when
+a log file grows, all of its parts except the last stay the same::
 
     offsets     0        8        16                32                48 MiB
     yesterday   ├────────╮────────╮──────────┤
     today       ├────────╮────────╮─────────────────╮──────┤
                   same     same     new               new
 
-Compressed files, archives and JSON arrays are not cut. Tables are cut between rows, but each part
-depends on the whole file, whose index is at its end.
+Compressed files, archives and JSON arrays are not split. Binary tables are split between rows, but
+each part's digest depends on the entire file, because the table's index is at its end.
 
-Scans are remembered (``metadata_cache.py``). A local file is not read again while its device,
-inode, size, mtime and ctime stay the same. No program can set the ctime, but two changes within one
-tick of the clock get the same one; so it proves nothing about a file that had only just changed.
-Windows has no ctime, so there each run reads the files.
+Scan results are cached (``metadata_cache.py``). A local file is not read again as long as its
+device, inode, size, mtime and ctime are unchanged. Programs cannot set the ctime, but two changes
+within one clock tick get the same ctime, so it is not trusted for a file that has only just
+changed. Windows has no ctime, so every run there reads the files.
 """
 
 from __future__ import annotations
@@ -52,36 +52,40 @@ from map_reduce.system.files import changed_at_ns, file_identity
 from map_reduce.util.user_warnings import no_warnings
 
 FIRST_PART_BYTES = 8 << 20
-"""The size of the first two parts; the others are twice as large. Each part costs a task in every
-run, and the scheduler divides slow tasks anyway."""
+"""Size of a file's first two parts. All later parts are twice as large.
+
+Each part costs a task in every run, and the scheduler divides slow tasks anyway.
+"""
 
 SETTLED_NS = 500_000_000
-"""A file's ctime is trusted if it is this much older than the scan."""
+"""Minimum age of a file's ctime, at the time of the scan, for the ctime to be trusted."""
 
 COARSE_SETTLED_NS = 3_000_000_000
-"""The same for file systems whose clocks tick every one or two seconds."""
+"""Minimum age of a trusted ctime on file systems with a resolution of one or two seconds."""
 
 THREAD_BYTES_MIN = 128 << 10
-"""A smaller file is hashed sooner than it is handed to a thread."""
+"""Minimum size of a file that is hashed in a thread. For smaller files, the handoff costs more."""
 
 _SCAN_VERSION = 7
-"""Raise it when the same file would get another scan."""
+"""Version of the scan results. Increment it whenever the same file would be scanned differently."""
 
 
 class FileScan(msgspec.Struct, frozen=True, array_like=True):
-    """A file as it was when it was cut.
+    """The result of splitting and hashing one file.
 
     Attributes:
-        size_bytes: how much of it is read.
-        parts: its splits; none if it has no records.
-        digests: of the bytes of each part; for a table, of the whole file. For a remote file, of
-            its version; none if it has no reliable one.
-        stamp: None for a remote file.
-        changed_ns: its ctime, if any later change gets another one; else 0.
-        is_archive: whether it has members. Of a remote file, only the name is looked at.
-        title_lines: of a local CSV file in one part, the lines that are left out although they can
-            be rows. Releases differ in these, and the format of the part does not have them.
-        has_preamble: whether these lines look like a table. Release 0.4.0 read those as rows.
+        size_bytes: the number of bytes that jobs read from the file.
+        parts: the file's splits. Empty if it has no records.
+        digests: the digest of each part's bytes, or of the entire file for a binary table. For a
+            remote file, these are digests of its version, or empty if it has no reliable version.
+        stamp: the file's stamp, or None for a remote file.
+        changed_ns: the file's ctime if any later change is certain to update it, otherwise 0.
+        is_archive: whether the file has members. For a remote file, only the name is checked.
+        title_lines: for a local CSV file with one part, the number of lines that are skipped as a
+            title although they could be rows. Releases differ in this, and the part's format does
+            not record it.
+        has_preamble: whether the title lines look like a table. Release 0.4.0 read such lines as
+            rows.
     """
 
     size_bytes: int
@@ -98,7 +102,7 @@ _encode = msgspec.msgpack.encode
 
 
 def scan_files(files: FileInput) -> list[FileScan | InputError]:
-    """Return the scan of each file, or the reason why it cannot be read."""
+    """Return a scan of each file, or the error that prevented reading it."""
     reading = digest_of(_encode((_SCAN_VERSION, FIRST_PART_BYTES, files.format)))
     versions = {path: digest for path, (digest, _) in files.versions.items()}
     keys = [digest_of(reading + _encode((path, versions.get(path)))) for path in files.paths]
@@ -123,28 +127,32 @@ def scan_files(files: FileInput) -> list[FileScan | InputError]:
 
 
 def _is_worth_keeping(scan: FileScan) -> bool:
-    if scan.stamp is None:  # a remote file is read only to be cut
+    # A remote file is read only to find its boundaries, so a scan with one part saves nothing.
+    if scan.stamp is None:
         return len(scan.digests) > 1
     return scan.changed_ns > 0
 
 
 def _without_names(scan: FileScan) -> FileScan:
-    """Leave out paths, which take room, and addresses, which can contain secrets."""
+    """Return a scan without its paths, which take up space, and URLs, which can contain secrets."""
     parts = tuple(replace(part, path="", storage=Storage()) for part in scan.parts)
     return replace(scan, parts=parts, stamp=scan.stamp and replace(scan.stamp, path=""))
 
 
 def _restore(data: bytes, path: str, files: FileInput) -> FileScan | None:
-    """Return a remembered scan, unless its file may have changed since."""
+    """Decode a cached scan. Return None if the file may have changed since it was scanned."""
     try:
         scan = msgpack_decoder(FileScan).decode(data)
-        if (stored := files.stored.get(path)) is not None:  # its version is a part of the key
+        # A remote file needs no check, because its version is part of the lookup key.
+        if (stored := files.stored.get(path)) is not None:
             parts = (replace(part, path=stored.path, storage=stored.storage) for part in scan.parts)
             return replace(scan, parts=tuple(parts))
-        with open_file(path) as file:  # a network file system checks its own cache only then
+        # Open the file, because only then does a network file system revalidate its own cache.
+        with open_file(path) as file:
             status = os.fstat(file.fileno())
     except (msgspec.DecodeError, InputError, OSError):
-        return None  # a new scan reports what is wrong with the file
+        # A new scan will report any problem with the file.
+        return None
     stamp = _stamp_of(path, status)
     if (replace(stamp, path=""), changed_at_ns(status)) != (scan.stamp, scan.changed_ns):
         return None
@@ -164,9 +172,10 @@ def _find_doubtful_title(whole: FileText) -> tuple[int, bool]:
     """Return ``title_lines`` and ``has_preamble`` for a :class:`FileScan`."""
     if not whole.format.rows.guesses_title:
         return 0, False
+    # Ignore read errors here, because the file's task reports them.
     with (
         no_warnings() as said,
-        contextlib.suppress(InputError),  # its task reports that
+        contextlib.suppress(InputError),
         contextlib.closing(read_text_streams(whole, DETECTION_BYTES)) as texts,
     ):
         for text in texts:
@@ -177,7 +186,7 @@ def _find_doubtful_title(whole: FileText) -> tuple[int, bool]:
 
 
 def _part_sizes(size_bytes: int) -> Iterator[int]:
-    """Yield the distances between the offsets at which a file of this size is cut."""
+    """Yield the distances between the target offsets at which a file of this size is split."""
     offset = 0
     while offset < size_bytes:
         step = FIRST_PART_BYTES if offset < 2 * FIRST_PART_BYTES else 2 * FIRST_PART_BYTES
@@ -186,7 +195,7 @@ def _part_sizes(size_bytes: int) -> Iterator[int]:
 
 
 class _Scanner:
-    """Scans the files of an input in threads, and the parts of large files in further ones."""
+    """Scans an input's files in a thread pool, and hashes large files' parts in a second pool."""
 
     def __init__(self, files: FileInput) -> None:
         self._files = files
@@ -197,14 +206,16 @@ class _Scanner:
         self._closed = threading.Event()
 
     def close(self) -> None:
-        """End the threads. After an error or Ctrl-C, they stop at their current piece."""
+        """Shut down the thread pools. After an error or Ctrl-C, hashing stops at the current
+        chunk."""
         self._closed.set()
         self._file_threads.shutdown(cancel_futures=True)
         self._part_threads.shutdown(cancel_futures=True)
 
     def start(self, path: str) -> FileScan | InputError | Future[FileScan | InputError]:
-        """Scan a small or remote file at once, and others in the background."""
-        # The scan reports a missing file, and needs no thread if none can be started.
+        """Scan a small or remote file immediately, or submit any other file to the thread pool."""
+        # Fall back to scanning in this thread if no thread can be started, or if the file is
+        # missing, which the scan reports.
         with contextlib.suppress(OSError, RuntimeError):
             if path not in self._files.stored and os.path.getsize(path) >= THREAD_BYTES_MIN:
                 return self._file_threads.submit(self._scan, path)
@@ -224,7 +235,9 @@ class _Scanner:
         if whole.end > FIRST_PART_BYTES:
             with open_split(whole) as file:
                 parts = split_file(whole, file, [*_part_sizes(whole.end)])
-                file.check_unchanged(whole)  # the cuts are remembered for this version
+                # The boundaries are cached for this version of the file, so it must not have
+                # changed.
+                file.check_unchanged(whole)
         version = self._files.versions.get(address)
         digests = version[:1] * len(parts) if version else ()
         is_archive = self._kind.unpacks and is_archive_name(whole.path.partition("?")[0])
@@ -248,7 +261,8 @@ class _Scanner:
         is_trusted = (
             _is_settled(changed_at_ns(before), now_ns)
             and changed_at_ns(before) == changed_at_ns(after)
-            and stamp == _stamp_of(path, after)  # no unfinished line was left out
+            # The stamps differ if an incomplete last line was omitted.
+            and stamp == _stamp_of(path, after)
         )
         changed_ns = changed_at_ns(before) if is_trusted else 0
         found = stamp, changed_ns, is_archive, *title
@@ -257,7 +271,7 @@ class _Scanner:
     def _hash_and_number(
         self, file: OpenFile, parts: list[FileText]
     ) -> tuple[list[FileText], list[bytes]]:
-        """Return the parts, all with the numbers of their first lines, and their digests."""
+        """Return the parts with their first line numbers filled in, and the parts' digests."""
         count = not all(part.is_numbered for part in parts)
 
         def hash_part(part: FileText) -> tuple[bytes, int]:
@@ -265,7 +279,8 @@ class _Scanner:
 
         results: Iterator[tuple[bytes, int]] = map(hash_part, parts)
         if len(parts) > 1:
-            with contextlib.suppress(RuntimeError):  # no thread can be started
+            # Hash the parts in this thread if no other thread can be started.
+            with contextlib.suppress(RuntimeError):
                 results = self._part_threads.map(hash_part, parts)
         numbered = []
         digests = []
@@ -278,7 +293,8 @@ class _Scanner:
         return numbered, digests
 
     def _hash(self, file: OpenFile, part: FileText, *, count: bool) -> tuple[bytes, int]:
-        """Return the digest of a part and, with ``count``, the number of its line ends."""
+        """Return a part's digest and its number of line endings, which is 0 unless ``count`` is
+        set."""
         counts = []
 
         def inspect(data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Describes what is in a split, so that a later run can recognise it."""
+"""Describes the content of a split, so that a later run can find the split in the cache."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ from map_reduce.messages.splits import TextFormat
 
 
 class SplitContent(NamedTuple):
-    """What the cache knows a split by.
+    """The description by which the cache identifies a split.
 
     Attributes:
-        digest: is equal for two splits only if ``map`` gets equal keys and records from them.
-        place: eight hexadecimal digits that are equal if the records also have the same origins.
-        files: the names of the files that it is read from, for people; none for other data.
+        digest: equal for two splits only if ``map`` receives equal keys and records from them.
+        place: the split's location, as eight hexadecimal digits. It is equal for two splits if
+            their records also have the same origins.
+        files: the display names of the files that the split reads. Empty for other data.
         stamps: see :class:`~map_reduce.messages.cache.CachedSplit`.
-        tokens: of the script's classes and markers among its items.
-        list_other_digests: returns the digests of equal items whose results can be reused too.
-        released: its digests in the releases 0.6.0, 0.5.0 and 0.4.0, if one of them differs from
-            ``digest``. The cache looks for entries under these too.
+        tokens: the tokens of the script's classes and markers that occur in the split's items.
+        list_other_digests: returns the digests of equal items whose results can also be reused.
+        released: the split's digests in releases 0.6.0, 0.5.0 and 0.4.0, if any of them differs
+            from ``digest``. The cache also looks up entries under these digests.
     """
 
     digest: bytes
@@ -37,30 +38,34 @@ class SplitContent(NamedTuple):
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """Its digest today, and in 0.6.0, 0.5.0 and 0.4.0."""
+        """The split's current digest, followed by its digests in releases 0.6.0, 0.5.0 and
+        0.4.0."""
         return self.digest, *(self.released or (self.digest,) * 3)
 
     def depending_on(self, *values: object) -> SplitContent:
-        """Return a content whose digests also depend on some plain values."""
+        """Return a copy whose digests also depend on the given plain values."""
         released = tuple(digest_values(digest, *values) for digest in self.released)
         return self._replace(digest=digest_values(self.digest, *values), released=released)
 
 
 def digest_values(*values: object) -> bytes:
-    """Return a digest of plain values and messages."""
+    """Return a digest of the msgpack encoding of the given values."""
     return digest_of(msgspec.msgpack.encode(values))
 
 
 def format_for_keys(format: TextFormat) -> tuple[object, ...]:
-    """Return a format as it counts for the cache.
+    """Return the fields of a file format that enter cache keys.
 
-    Without rules for cells, that is what the releases before them have encoded. The numbers of
-    converters mean nothing in another run: :func:`with_converters` adds their code instead.
+    For a format without cell rules, the result matches the encoding of the releases that predate
+    them. Converter ids are omitted, because they are meaningless in another run.
+    :func:`with_converters` adds the converters' code instead.
     """
-    *rows, cells, _, partitions, _ = astuple(format.rows)  # a feed's key has the unread columns
+    # The unread columns are omitted, because they are part of the feed's key.
+    *rows, cells, _, partitions, _ = astuple(format.rows)
     if cells is not None:
         types = tuple(replace(one, function=0) for one in cells.types)
-        *rules, named, _, empty_rows = astuple(replace(cells, types=types))  # _ is for a warning
+        # The omitted field is only used for a warning.
+        *rules, named, _, empty_rows = astuple(replace(cells, types=types))
         rows.append([*rules, named] if named else rules)
         if empty_rows == "skip":
             rows.append({"empty_rows": empty_rows})
@@ -72,8 +77,9 @@ def format_for_keys(format: TextFormat) -> tuple[object, ...]:
 def with_converters(
     contents: Sequence[SplitContent | None], converters: Iterable[object]
 ) -> list[SplitContent | None]:
-    """Return the contents of splits whose cells these functions convert."""
-    from map_reduce.fingerprints import fingerprint_items  # late: only for a job with a cache
+    """Return the split contents with digests that also depend on the CSV converters' code."""
+    # Imported lazily, because only a job with a cache needs it.
+    from map_reduce.fingerprints import fingerprint_items
 
     code = fingerprint_items([*converters])
     return [
@@ -83,5 +89,5 @@ def with_converters(
 
 
 def place_of(*origins: object) -> str:
-    """Return the ``place`` of a split whose records come from there."""
+    """Return the location digest (``SplitContent.place``) for records with these origins."""
     return digest_values(*origins)[:4].hex()

@@ -1,9 +1,8 @@
-"""Makes splits of files that a later run makes again, and describes their contents.
+"""Divides files into splits that a later run can reproduce, and describes their contents.
 
-Each file or part of a file (``content_chunking.py``) is a split, unless there are very many tiny
-files. Those after the first few hundred share splits. A file's own digest decides whether it is the
-last of its split, so adding, removing or changing a file leaves the splits of all but its
-neighbours as they are.
+Each file or file part (``content_chunking.py``) is one split, unless there are very many tiny
+files. Tiny files after the first few hundred are grouped. A file's own digest determines whether it
+ends its group, so adding, removing or changing a file affects only the splits of its neighbours.
 """
 
 from __future__ import annotations
@@ -34,22 +33,28 @@ from map_reduce.readers.tables.partition_columns import (
 TINY_BYTES_MAX = 64 << 10
 
 SINGLE_FILES_MAX = 512
-"""This many tiny files each get their own split, whatever follows, as each can take an hour."""
+"""Number of tiny files that each get their own split before grouping starts.
+
+This does not depend on how many files follow, because even a tiny file can take an hour to map.
+"""
 
 GROUP_FILES_USUAL = 32
 
 GROUP_FILES_MAX = 256
 
 BLOCK_BYTES = 4 << 20
-"""The size of blocks of text, for nodes that cannot open the files."""
+"""Size of the text blocks that are uploaded for nodes that cannot open the files."""
 
 UNPACKING_VERSION = 2
-"""Raise it when the same archive or workbook would give other records or warnings."""
+"""Version of the archive and workbook readers. Increment it if their records or warnings change."""
 
 
 class _FilePart(NamedTuple):
-    """A file or a part of it. ``digest`` is as in SplitContent; empty if there is none.
-    ``released`` has those that 0.6.0, 0.5.0 and 0.4.0 gave to the same records."""
+    """A file or file part, with the digests that identify it in the cache.
+
+    ``digest`` is as in ``SplitContent``, or empty if the part has none. ``released`` holds the
+    digests that releases 0.6.0, 0.5.0 and 0.4.0 computed for the same records.
+    """
 
     text: FileText
     digest: bytes
@@ -58,15 +63,16 @@ class _FilePart(NamedTuple):
 
 
 def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent | None, ...]]:
-    """Cut the files into splits, and return these with their contents.
+    """Divide the files into reproducible splits, and return the plan and the splits' contents.
 
-    Raises as :func:`~map_reduce.client.inputs.files.text_splits.plan_file_splits`.
+    Raises the same errors as :func:`~map_reduce.client.inputs.files.text_splits.plan_file_splits`.
     """
     parts: list[_FilePart] = []
     stamps: dict[str, FileStamp] = {}
     unread = list(files.unread)
     total_bytes = 0
-    columns = files.format.rows.unread  # they change neither cuts nor contents
+    # Unread columns affect neither the boundaries nor the contents, so scan without them.
+    columns = files.format.rows.unread
     scans = scan_files(files.with_rows(unread=()) if columns else files)
     for path, scan in zip(files.paths, scans, strict=True):
         if isinstance(scan, InputError):
@@ -89,7 +95,7 @@ def plan_stable_splits(files: FileInput) -> tuple[FilePlan, tuple[SplitContent |
 
 
 def describe_block(block: TextBlock) -> SplitContent:
-    """Return the content of text that this process has read."""
+    """Return the content description of a text block that this process has read."""
     key = "" if get_record_kind(block.format).unit else block.path
     data = hash_bytes(block.data)
     format = format_for_keys(block.format)
@@ -100,7 +106,7 @@ def describe_block(block: TextBlock) -> SplitContent:
 
 
 def _list_folders(path: str, format: TextFormat) -> list[str | None]:
-    """Return the texts in a path that become cells, because ``partitions=`` names them."""
+    """Return the folder values in a path that ``partitions=`` turns into columns."""
     return [find_partition_texts(path).get(name, "") for name, _ in format.rows.partitions or ()]
 
 
@@ -114,7 +120,8 @@ def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Ite
         reading = (
             format_for_keys(text.format),
             text.first_line,
-            # At the start of a file, the reader completes the format from these same bytes.
+            # At the start of a file, the reader detects the rest of the format from the hashed
+            # bytes.
             (text.start, text.end) if of_whole_file else text.start > 0,
             "" if kind.unit else text.path,
             parse_partition_columns(text.path, None, (), text.format.rows.texts)
@@ -142,7 +149,7 @@ def _describe_parts(scan: FileScan, versions: tuple[bytes, bytes] | None) -> Ite
 
 
 def _group_tiny_files(parts: Iterable[_FilePart]) -> Iterator[list[_FilePart]]:
-    """Yield the parts of each split, in order."""
+    """Group the file parts into splits, and yield the groups in order."""
     group: list[_FilePart] = []
     tiny_files = 0
     for part in parts:
@@ -166,7 +173,10 @@ def _are_alike(first: _FilePart, second: _FilePart) -> bool:
 
 
 def _is_complete(group: Sequence[_FilePart]) -> bool:
-    """Whether a split ends with this file. Copies of one file do not each end a split."""
+    """Return whether a group of tiny files should end after its last file.
+
+    Consecutive copies of the same file do not each end a group.
+    """
     if len(group) < 2 or group[-1].digest == group[-2].digest:
         return len(group) == GROUP_FILES_MAX
     return group[-1].digest[0] % GROUP_FILES_USUAL == 0 or len(group) == GROUP_FILES_MAX

@@ -1,8 +1,9 @@
-"""Cuts items into chunks that a later run makes again, and describes their contents.
+"""Divides items into chunks that a later run can reproduce, and describes their contents.
 
-A chunk's end depends only on the items before it, so a list that has grown keeps all of its chunks
-but the last. Sizes are the smallest one times a power of two, and a chunk ends at a multiple of its
-size. So if an item of another length changes the size of one chunk, later ends stay where they are.
+A chunk boundary depends only on the preceding items, so when a list grows, all of its chunks except
+the last stay the same. Each chunk size is the minimum size times a power of two, and a chunk ends
+at a multiple of its size. So if a longer or shorter item changes one chunk's size, the later
+boundaries do not move.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ from map_reduce.shipping.items import unpickle
 log = logging.getLogger("map_reduce.client.inputs.stable.item_parts")
 
 CHUNKS_PER_DOUBLING = 32
-"""A chunk has between 1/64 and 1/32 as many items as there are before it."""
+"""Growth rate of chunks: a chunk has between 1/64 and 1/32 as many items as precede it."""
 
 OTHER_FORMS_MAX = 8
-"""The maximum number of other forms to try for a ``server.map`` chunk with no cached results."""
+"""Maximum number of equivalent item forms to look up for an uncached ``server.map`` chunk."""
 
 
 def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItems]:
-    """Yield the items in order, in pickled chunks.
+    """Yield the items in order, as pickled chunks with reproducible boundaries.
 
-    Raises as :func:`~map_reduce.client.inputs.items.chunking.item_chunks`.
+    Raises the same errors as :func:`~map_reduce.client.inputs.items.chunking.item_chunks`.
     """
     take = batch_reader(items)
     size = smallest = items_per_chunk + -items_per_chunk % items.multiple
@@ -57,12 +58,14 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
 
 
 def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitContent | None:
-    """Return the content of a chunk that was just pickled; None if its items have no fingerprint.
+    """Return the content description of a pickled chunk, or None if it cannot be fingerprinted.
 
-    It is taken from a copy, which is what ``map`` gets: pickling uses up iterators within items.
+    The fingerprint is computed from an unpickled copy, which is what ``map`` receives. The original
+    items can differ, because pickling consumes any iterators inside them.
 
     Args:
-        is_of_map: whether it is for ``server.map``, whose results can have been paid for.
+        is_of_map: whether the chunk belongs to ``server.map``, whose results can come from paid
+            calls.
     """
     try:
         fingerprint = fingerprint_items(unpickle(chunk.data))
@@ -72,7 +75,8 @@ def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitConte
         log.info("the items from %d on are not cached: %r", chunk.first_index, error)
         return None
     content = SplitContent(_digest(chunk, fingerprint), tokens=fingerprint.tokens)
-    if is_of_map and b"Decimal" in chunk.data:  # its pickle names the class
+    # A pickle that contains a Decimal also contains the name of that class.
+    if is_of_map and b"Decimal" in chunk.data:
         return content._replace(list_other_digests=partial(_list_other_digests, chunk))
     return content
 

@@ -1,8 +1,8 @@
-"""Remembers what earlier runs have found out about files, so that these are not read again.
+"""Caches what earlier runs have learned about files, so that the files need not be read again.
 
-The memo is an SQLite database in the user's cache folder. It only saves time: whatever is missing,
-damaged, locked or cannot be written is worked out again. Each value has a checksum, because SQLite
-does not notice damage inside a row.
+The cache is an SQLite database in the user's cache folder. It is only an optimisation: values are
+recomputed if the database is missing, corrupt, locked or read-only. Each value has a checksum,
+because SQLite does not detect corruption inside a row.
 """
 
 from __future__ import annotations
@@ -23,18 +23,19 @@ if TYPE_CHECKING:
 log = logging.getLogger("map_reduce.client.inputs.stable.file_memo")
 
 MEMO_BYTES_MAX = 128 << 20
-"""Enough for half a million files. Beyond it, the values that were written first are dropped."""
+"""Maximum database size, enough for half a million files. The oldest values are evicted first."""
 
 LOCK_WAIT_S = 2.0
-"""How long to wait for another run that is writing."""
+"""Timeout for acquiring the database lock while another run is writing."""
 
 
 def recall(keys: Iterable[bytes]) -> dict[bytes, bytes]:
-    """Return the values of those keys that are known."""
+    """Return the cached values for the given keys, omitting keys that are missing or corrupt."""
     values: dict[bytes, bytes] = {}
 
     def read(database: Connection) -> None:
-        database.execute("BEGIN")  # one lock for all keys
+        # Use a single transaction, so that the lock is acquired only once for all keys.
+        database.execute("BEGIN")
         for key in keys:
             row = database.execute("SELECT value FROM memo WHERE key = ?", (key,)).fetchone()
             if row and type(row[0]) is bytes:
@@ -48,7 +49,7 @@ def recall(keys: Iterable[bytes]) -> dict[bytes, bytes]:
 
 
 def remember(values: Mapping[bytes, bytes]) -> None:
-    """Store these values in place of earlier ones with the same keys."""
+    """Store the values, replacing any earlier values with the same keys."""
 
     def write(database: Connection) -> None:
         rows = ((key, digest_of(key + value) + value) for key, value in values.items())
@@ -69,15 +70,16 @@ def _size_bytes(database: Connection) -> int:
 
 
 def _drop_oldest(database: Connection) -> int:
-    """Delete a quarter of the values, and return their number."""
+    """Delete the oldest quarter of the values, and return how many were deleted."""
     oldest = "SELECT rowid FROM memo ORDER BY rowid LIMIT (SELECT count(*) / 4 + 1 FROM memo)"
     return database.execute(f"DELETE FROM memo WHERE rowid IN ({oldest})").rowcount
 
 
 def _use_database(action: Callable[[Connection], None]) -> None:
-    """Run an action as one transaction. A failure is only logged."""
+    """Run ``action`` in a single database transaction. Errors are logged instead of raised."""
     try:
-        import sqlite3  # late: Python can be built without it
+        # Imported lazily, because Python can be built without SQLite.
+        import sqlite3
     except ImportError as error:
         log.info("files are read again in each run: %s", error)
         return
@@ -85,7 +87,8 @@ def _use_database(action: Callable[[Connection], None]) -> None:
     try:
         for folder in (path.parent.parent, path.parent):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with contextlib.suppress(FileExistsError):  # SQLite would let everybody read it
+        # Create the file ourselves, because SQLite would make it readable by all users.
+        with contextlib.suppress(FileExistsError):
             os.close(open_descriptor(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
         with contextlib.closing(sqlite3.connect(path, timeout=LOCK_WAIT_S)) as database, database:
             database.execute("PRAGMA synchronous = OFF")
@@ -93,6 +96,8 @@ def _use_database(action: Callable[[Connection], None]) -> None:
             action(database)
     except (OSError, UnicodeError, sqlite3.Error) as error:
         log.info("cannot use %s, so files are read again: %s", path, error)
-        if not isinstance(error, OSError) and "locked" not in str(error):  # it is damaged
-            with contextlib.suppress(OSError):  # the next run tries again
+        # Any other error means that the database is corrupt, so delete it.
+        if not isinstance(error, OSError) and "locked" not in str(error):
+            # If the deletion fails, the next run tries again.
+            with contextlib.suppress(OSError):
                 delete_file(path)

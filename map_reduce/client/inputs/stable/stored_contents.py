@@ -1,8 +1,9 @@
-"""Describes the contents of splits that are in the ring: datasets, and the results of jobs.
+"""Describes the contents of splits that are stored in the DHT: datasets and job results.
 
-Only splits of plain values are described. The results of a job are known by these values, because
-their bytes depend on the plan that has made them: rows can be packed, and equal texts can be one
-object or several. Datasets are known by their bytes, as results were up to release 0.5.0.
+Only splits of plain values are described. A job's results are identified by their values, because
+their bytes depend on the plan that produced them: rows can be stored in packed form, and equal
+strings can be one object or several. Datasets are identified by their bytes, as results were up to
+release 0.5.0.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ _VALUE_TYPES = {
     "map_reduce.execution.pipeline.packing": {"unpack_items"},
     "map_reduce.readers.frames": {"rows_of"},
 }
-"""What a plain pickle can name, by modules."""
+"""The globals that a pickle of plain values may refer to, by module."""
 
 
 def describe_stored(source: RingInput) -> Iterator[SplitContent | None]:
-    """Yield the content of each split, for which its block is fetched. Raises ClusterError."""
+    """Fetch each split's block, and yield its content description. Raises ClusterError."""
     with tempfile.TemporaryDirectory(prefix="map-reduce-") as folder:
         for split in source.splits:
             if (ref := get_split_block(split)) is None:
@@ -75,7 +76,7 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
 
 
 def _load_plain(pickles: bytes) -> list[Any] | None:
-    """Return the value of each pickle; None unless all are plain."""
+    """Load a series of concatenated pickles. Return None unless they contain only plain values."""
     file = io.BytesIO(pickles)
     pieces = []
     try:
