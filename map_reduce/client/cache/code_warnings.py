@@ -81,19 +81,19 @@ def warn_of_new_start(
     before: Mapping[str, bytes],
     now: Mapping[str, bytes],
     changed: Sequence[str],
-    *advice: str,
+    *hints: str,
 ) -> None:
     """Warn that a job cannot reuse its last run's results, because the given parts have changed."""
     change = describe_change(
         *({name: parts[name] for name in changed if name in parts} for parts in (before, now))
     )
     if any(name.startswith(VARIABLE_PART) for name in changed):
-        advice += (
+        hints += (
             "A variable counts only if the function's code names it. If it does not affect "
             "the results, let a library read it, as tempfile.gettempdir() reads TMPDIR",
         )
     text = f"{job_name} starts over: the cache has results of its last run, but {change} since then"
-    warn(". ".join((text, *advice)))
+    warn(". ".join((text, *hints)))
 
 
 def sample_keys(keys: Sequence[str]) -> list[str]:
@@ -114,13 +114,14 @@ def _compare_with_note(store: CacheStore, owner: EntryOwner, code: CachedCode) -
         key = derive_key(key, name.digest)
     note = load_note(store, key, _Note)
     if note is not None and store.find(note.keys):
-        # In a note of 0.4.0, the values of secrets count.
-        noted = {
-            n: parts.get(n, one) if one == exact.get(n) else one for n, one in note.parts.items()
+        # Release 0.4.0 included the values of secrets in its notes, so convert such parts.
+        recorded = {
+            label: parts.get(label, digest) if digest == exact.get(label) else digest
+            for label, digest in note.parts.items()
         }
-        if noted != note.parts:
-            save_note(store, owner, key, MADE_BY_NOTE, _Note(noted, note.keys))
-        return describe_change(noted, parts)
+        if recorded != note.parts:
+            save_note(store, owner, key, MADE_BY_NOTE, _Note(recorded, note.keys))
+        return describe_change(recorded, parts)
     keys = set(sample_keys(code.keys))
     # Write the note only if this run can store new results. Only managed calls add results under a
     # key that already has some.

@@ -49,9 +49,15 @@ def describe_combining(
     sums = (ADDED_UP,) if adds_up(functions) and not counts else ()
     if functions.combine is None:
         return Combining(("", *sums))
-    is_ready_made = has_optional_combiner(functions)
-    combiner = reducers.count if counts else reduce if is_ready_made else combine
-    if is_ready_made:  # the shell's checks change no value
+    is_builtin = has_optional_combiner(functions)
+    if counts:
+        combiner = reducers.count
+    elif is_builtin:
+        combiner = reduce
+    else:
+        combiner = combine
+    if is_builtin:
+        # The checks that the command line adds to a reducer do not change any values.
         combiner = getattr(combiner, "unchecked", combiner)
     fingerprint = fingerprint_code(
         {"combine": combiner}, Cache(version=cache.version), is_inline=is_inline
@@ -59,4 +65,4 @@ def describe_combining(
     # Drop the name, because a combiner's fingerprint only tags entries and has no keys of its own.
     fingerprint = fingerprint._replace(name=None)
     tag = fingerprint.digest[:TAG_BYTES].hex()
-    return Combining((tag, "", *sums) if is_ready_made else (tag,), fingerprint)
+    return Combining((tag, "", *sums) if is_builtin else (tag,), fingerprint)

@@ -178,18 +178,18 @@ class Lineage:
         numbers = (operation.label.number for operation in stage.operations)
         rule = "fail" if self._skip is None else repr(self._skip.share)
         key = derive_key(rule, stage.output.label.number, *numbers)
-        # An open border alone is not enough for the mark: by default, the stage can have reused
-        # entries that lack good items.
-        border = plan.find_border(stage.operations)
-        is_complete = border is not None and border.is_requested and border.rule == "open"
+        # An open boundary alone is not enough for the suffix: by default, the stage may have reused
+        # entries that are missing good items.
+        boundary = plan.find_border(stage.operations)
+        is_complete = boundary is not None and boundary.is_requested and boundary.rule == "open"
         return key + _COMPLETE if is_complete else key
 
     def _accepts_skips(self, number: int, stored: StoredStage) -> bool:
         """Return whether this run would skip the same bad records as the cached stage did."""
         if stored.place.removesuffix(_COMPLETE) != self._place(number).removesuffix(_COMPLETE):
             return False
-        border = plan.find_border(self._planned[number].operations)
-        return border is None or border.can_reuse(
+        boundary = plan.find_border(self._planned[number].operations)
+        return boundary is None or boundary.can_reuse(
             has_all_good_items=stored.place.endswith(_COMPLETE),
             has_separated_items=stored.tally.separated > 0,
         )

@@ -153,8 +153,8 @@ class CacheLookup:
         changed = list_changed_parts(last.parts, run.parts)
         is_unnoticed = changed and all(name.startswith(VARIABLE_PART) for name in changed)
         if is_unnoticed and self.store.find(last.keys):
-            advice = 'To keep results across such changes, pass Options(cache=Cache(version="1"))'
-            warn_of_new_start(self.job_name, last.parts, run.parts, changed, advice)
+            hint = 'To keep results across such changes, pass Options(cache=Cache(version="1"))'
+            warn_of_new_start(self.job_name, last.parts, run.parts, changed, hint)
 
     def _look_up_feed(self, feed: CachedFeed) -> FoundFeed:
         keys = feed.list_keys()

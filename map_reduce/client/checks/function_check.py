@@ -221,8 +221,8 @@ class FunctionCheck:
         self, member: Member, check_id: str, waiter: ChangeWaiter, deadline_s: float
     ) -> CheckVerdict:
         pause_s = CHECK_POLL_S_MIN
-        while (left_s := deadline_s - time.monotonic()) > 0:
-            message = GetCheck(check_id, waiter.listen(min(left_s, HOLD_S_MAX)))
+        while (remaining_s := deadline_s - time.monotonic()) > 0:
+            message = GetCheck(check_id, waiter.listen(min(remaining_s, HOLD_S_MAX)))
             verdict = self._session.peers.request(member.address, message, CheckVerdict)
             if verdict.ready:
                 return verdict

@@ -54,34 +54,33 @@ def check_packages(session: Session, modules: Collection[str], policy: str) -> f
 
     own = find_versions(modules)
     stamps = tuple((module, stamp) for module in own if (stamp := _stamp_if_on_path(module)))
-    answers = ask_for_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
-    nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
-    lacking = _find_lacking(modules, own, nodes)
-    avoided = _choose_avoided(lacking, nodes)
+    responses = ask_for_packages(session, members, GetPackages(tuple(sorted(modules)), stamps))
+    nodes = {member: response for member, response in responses.items() if response.has_slots}
+    missing = _find_lacking(modules, own, nodes)
+    avoided = _choose_avoided(missing, nodes)
 
-    versions = {member: _merge(answer.modules) for member, answer in nodes.items()}
+    versions = {member: _merge(response.modules) for member, response in nodes.items()}
     differences = [*describe_versions(_merge(own), versions, "your script")]
-    for module, without in lacking.items():
+    for module, without in missing.items():
         differences.append(f"{module} is missing on {list_nodes(without)}")
-    cure = hints.match_packages(read_origin(answers))
+    fix = hints.match_packages(read_origin(responses))
     if differences and is_strict:
         raise ConfigError(
             f"the job was not started, because its packages differ: {'; '.join(differences)}. "
-            f"To fix this, {cure}"
+            f"To fix this, {fix}"
         )
     borrowed = _describe_borrowed(nodes)
     if policy != "ignore":
         effect = "Tasks avoid the nodes that lack a package. " if avoided else ""
-        _warn_once(
-            session, "the job's packages differ", differences, f"{effect}To fix this, {cure}"
-        )
+        _warn_once(session, "the job's packages differ", differences, f"{effect}To fix this, {fix}")
         limit = "Nodes on other machines cannot do that, and need them installed"
         _warn_once(session, "nodes borrow packages from your script's environment", borrowed, limit)
 
-    if not differences and not borrowed and len(answers) == len(members):
+    if not differences and not borrowed and len(responses) == len(members):
         _agreed[session] = subject, time.monotonic() + AGREEMENT_VALID_S
-    if is_strict and nodes:  # the versions of a silent node are unknown
-        return frozenset(members).difference(answers)
+    if is_strict and nodes:
+        # Avoid the nodes that did not respond, because their versions are unknown.
+        return frozenset(members).difference(responses)
     return avoided
 
 
@@ -95,37 +94,37 @@ def require_modules(session: Session, needs: Iterable[NeededModule]) -> frozense
     members = session.last_members
     found = _found.setdefault(session, {})
     now_s = time.monotonic()
-    asked = {need.module: need for need in needs if found.get((members, need.module), 0) <= now_s}
-    if not asked:
+    wanted = {need.module: need for need in needs if found.get((members, need.module), 0) <= now_s}
+    if not wanted:
         return frozenset()
-    request = GetPackages(needed=tuple(asked), script_path=tuple(import_path()))
-    answering = [member for member in members if not session.peers.is_silent(member.address)]
-    answers = ask_for_packages(session, answering, request)
-    nodes = {member: answer for member, answer in answers.items() if answer.has_slots}
-    lacking = {name: {at for at in nodes if name in nodes[at].absent} for name in asked}
-    if nodes and len(answers) == len(members):
-        if absent := [asked[name] for name in asked if len(lacking[name]) == len(nodes)]:
-            raise _refuse(absent, read_origin(answers))
+    request = GetPackages(needed=tuple(wanted), script_path=tuple(import_path()))
+    responsive = [member for member in members if not session.peers.is_silent(member.address)]
+    responses = ask_for_packages(session, responsive, request)
+    nodes = {member: response for member, response in responses.items() if response.has_slots}
+    missing = {name: {node for node in nodes if name in nodes[node].absent} for name in wanted}
+    if nodes and len(responses) == len(members):
+        if absent := [wanted[name] for name in wanted if len(missing[name]) == len(nodes)]:
+            raise _refuse(absent, read_origin(responses))
         until_s = now_s + AGREEMENT_VALID_S
         _found[session] = {key: end_s for key, end_s in found.items() if end_s > now_s} | {
-            (members, name): until_s for name in asked if not lacking[name]
+            (members, name): until_s for name in wanted if not missing[name]
         }
-    return _choose_avoided(lacking, nodes)
+    return _choose_avoided(missing, nodes)
 
 
 def _refuse(absent: list[NeededModule], origin: hints.ClusterOrigin) -> ConfigError:
     packages = dict.fromkeys(need.package for need in absent)
     if "" in packages:
         here = "" if all(_has_module(need.module) for need in absent) else "install it here, and "
-        cure = (
+        fix = (
             f"{here}{hints.match_packages(origin)}. If the job itself makes the module "
             'importable, e.g. via sys.path, pass Options(on_package_mismatch="ignore")'
         )
     else:
-        cure = hints.install(*packages, origin=origin)
+        fix = hints.install(*packages, origin=origin)
     reasons = ", and ".join(f"{need.module}, which it needs {need.purpose}" for need in absent)
     return ConfigError(
-        f"the job was not started, because no node has {reasons}. To fix this, {cure}"
+        f"the job was not started, because no node has {reasons}. To fix this, {fix}"
     )
 
 
@@ -163,20 +162,20 @@ def _find_lacking(
     A module that is missing everywhere, including in the script, is not reported, because code
     often tries an optional import and continues without it.
     """
-    lacking = {}
+    missing = {}
     for module in sorted(modules):
         without = {
             member
-            for member, answer in nodes.items()
-            if module not in answer.modules and module not in answer.borrowed
+            for member, response in nodes.items()
+            if module not in response.modules and module not in response.borrowed
         }
         if without and (module in own or len(without) < len(nodes)):
-            lacking[module] = without
-    return lacking
+            missing[module] = without
+    return missing
 
 
 def _choose_avoided(
-    lacking: Mapping[str, set[Member]], nodes: Collection[Member]
+    missing: Mapping[str, set[Member]], nodes: Collection[Member]
 ) -> frozenset[Member]:
     """Return the nodes that are missing a module that other nodes have, unless no node would
     remain.
@@ -184,7 +183,7 @@ def _choose_avoided(
     The job may never execute the import. If it does, its error names the package.
     """
     avoided = frozenset(
-        member for without in lacking.values() if len(without) < len(nodes) for member in without
+        member for without in missing.values() if len(without) < len(nodes) for member in without
     )
     return avoided if len(avoided) < len(nodes) else frozenset()
 
@@ -192,12 +191,14 @@ def _choose_avoided(
 def _describe_borrowed(nodes: Mapping[Member, NodePackages]) -> list[str]:
     return [
         f"{module} is not installed for "
-        + list_nodes([member for member, answer in nodes.items() if module in answer.borrowed])
-        for module in sorted({module for answer in nodes.values() for module in answer.borrowed})
+        + list_nodes([member for member, packages in nodes.items() if module in packages.borrowed])
+        for module in sorted(
+            {module for packages in nodes.values() for module in packages.borrowed}
+        )
     ]
 
 
-def _warn_once(session: Session, heading: str, findings: list[str], ending: str) -> None:
+def _warn_once(session: Session, heading: str, findings: list[str], hint: str) -> None:
     if new := [finding for finding in findings if (session.cluster_id, finding) not in _said]:
-        warn(f"{heading}: {'; '.join(new)}. {ending}")
+        warn(f"{heading}: {'; '.join(new)}. {hint}")
         _said.update((session.cluster_id, finding) for finding in new)

@@ -47,16 +47,18 @@ def find_certain_imports(function: object, used: UsedModules) -> Iterator[tuple[
         imported = [*_follow_imports(names, function.__qualname__, set())]
         if imported and _runs_code(used.own):
             imported = []
-        for top, place in (*imported, *_follow_globals(function, used.own, set())):
+        for top, location in (*imported, *_follow_globals(function, used.own, set())):
             is_stand_in = getattr(sys.modules.get(top), "__name__", top) != top
             if top in used.installed and not is_stand_in:
-                yield top, place
+                yield top, location
 
 
-def _follow_imports(names: Iterable[str], place: str, seen: set[str]) -> Iterator[tuple[str, str]]:
+def _follow_imports(
+    names: Iterable[str], location: str, seen: set[str]
+) -> Iterator[tuple[str, str]]:
     for top in (name.partition(".")[0] for name in names):
         if (source := read_own_source(top)) is None:
-            yield top, place
+            yield top, location
             continue
         if top not in sys.modules and top not in seen:
             inner = [module for module, _ in _parse_leading_imports(source)]

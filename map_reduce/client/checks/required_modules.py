@@ -82,12 +82,11 @@ def list_table_packages(work: Job | PipelinePlan) -> set[str]:
 def list_for_function(function: object, used: UsedModules) -> Iterator[NeededModule]:
     """Yield the modules that every call of a user's function needs."""
     if used.installed:
-        from map_reduce.client.checks.required_imports import (
-            find_certain_imports,  # late: many use none
-        )
+        # Imported lazily, because many scripts use no installed packages.
+        from map_reduce.client.checks.required_imports import find_certain_imports
 
-        for module, place in find_certain_imports(function, used):
-            yield NeededModule(module, "", f"for the import in {place}")
+        for module, location in find_certain_imports(function, used):
+            yield NeededModule(module, "", f"for the import in {location}")
 
 
 def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
@@ -116,10 +115,10 @@ def list_for_input(splits: Iterable[Split]) -> Iterator[NeededModule]:
 
         for module, package in list_packages(scheme).items():
             yield NeededModule(module, package, f"to read {path!r}")
-    for packing, (module, endings) in _COMPRESSIONS.items():
-        named = [file for file in files if file.path.lower().endswith(endings) and not file.start]
+    for compression, (module, suffixes) in _COMPRESSIONS.items():
+        named = [file for file in files if file.path.lower().endswith(suffixes) and not file.start]
         largest = max(named, key=lambda file: file.file_size, default=None)
-        if largest is not None and _detect_packing(largest) == packing:
+        if largest is not None and _detect_packing(largest) == compression:
             yield NeededModule(module, module, f"to read {largest.path!r}")
 
 

@@ -119,7 +119,12 @@ def format_job_list(
 
     Unless ``everything`` is set, a cluster's JSON output lists only the jobs that it still stores.
     """
-    past_max = math.inf if everything else 0 if as_json and not scripts else LISTED_MAX
+    if everything:
+        past_max = math.inf
+    elif as_json and not scripts:
+        past_max = 0
+    else:
+        past_max = LISTED_MAX
     note = ""
     jobs = []
     health = ClusterHealth()
@@ -166,6 +171,9 @@ def _format_table(jobs: Sequence[JobInfo], width: int) -> str:
 
 
 def _cells(job: JobInfo) -> dict[str, str]:
+    results = ""
+    if job.phase == "done":
+        results = "kept" if job.kept else "gone"
     return {
         "job": short_id(job.id),
         "name": printable(job.title or job.name),
@@ -173,7 +181,7 @@ def _cells(job: JobInfo) -> dict[str, str]:
         "state": format_phase(job.phase),
         "ended": "" if job.ended_at_s is None else format_timestamp(job.ended_at_s),
         "took": format_duration(job.time_s) if job.time_s else "",
-        "results": ("kept" if job.kept else "gone") if job.phase == "done" else "",
+        "results": results,
         "disk": format_size(job.disk_bytes) if job.disk_bytes else "",
     }
 

@@ -114,7 +114,7 @@ class JobLog:
         pause = threading.Event()
         ended = False
         while not ended:
-            asked_s = time.monotonic()
+            polled_at_s = time.monotonic()
             try:
                 ended = poller.status(hold_s=FOLLOW_S).progress.phase in ENDED
             except JobLostError:
@@ -122,7 +122,7 @@ class JobLog:
                 ended = True
             yield self.fetch_new()
             if not ended:
-                pause.wait(FOLLOW_S - (time.monotonic() - asked_s))
+                pause.wait(FOLLOW_S - (time.monotonic() - polled_at_s))
 
     def _fetch_from(self, address: Address) -> Iterator[WrittenLine]:
         more = True
@@ -132,7 +132,8 @@ class JobLog:
             if reply.cut and reply.lines:
                 yield _omission_notice(reply.lines[0], reply.cut)
             yield from reply.lines
-            self._upto[address], more = reply.upto, reply.more
+            self._upto[address] = reply.upto
+            more = reply.more
 
 
 def _omission_notice(before: WrittenLine, count: int) -> WrittenLine:

@@ -60,7 +60,7 @@ class ClusterHistory:
         best: PastJobLines | None = None
         problems: list[str] = []
         addresses = [member.address for member in self._session.recent_members()]
-        asks_left = ASKED_MAX if self._best_informed is None else 1
+        remaining = ASKED_MAX if self._best_informed is None else 1
         for address in sorted(addresses, key=lambda address: address != self._best_informed):
             try:
                 reply = self._session.peers.request(address, message, PastJobLines)
@@ -73,8 +73,8 @@ class ClusterHistory:
             if best is None or reply.known > best.known:
                 best = reply
                 self._best_informed = address
-            asks_left -= 1
-            if not asks_left:
+            remaining -= 1
+            if not remaining:
                 break
         if best is None:
             raise ClusterError(f"no node could list past jobs: {'; '.join(problems)}")

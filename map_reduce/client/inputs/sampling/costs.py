@@ -80,7 +80,7 @@ def sample_inputs(
     split_bytes = tuple(size for sample in samples for size in sample.split_bytes)
     taken_bytes = sum(sum(sample.split_bytes) / sample.scale for sample in samples)
     return SampleInput(
-        tuple(piece for sample in samples for piece in sample.pieces),
+        tuple(chunk for sample in samples for chunk in sample.pieces),
         split_bytes,
         sum(split_bytes) / taken_bytes if taken_bytes else 1.0,
         "; ".join(sample.text for sample in samples),
@@ -145,8 +145,8 @@ def _sample_files(source: FileInput, share: float, slots: int) -> SampleInput:
         )
         wording = "of text, about" if kind.is_text else "in"
         records = format_count(count, kind.unit)
-        places = format_count(len(blocks), "place")
-        description = f"{sample_bytes:,} bytes {wording} {records} from {places}"
+        positions = format_count(len(blocks), "place")
+        description = f"{sample_bytes:,} bytes {wording} {records} from {positions}"
     split_bytes = tuple(map(get_split_bytes, plan.splits))
     return SampleInput(tuple(blocks), split_bytes, max(1.0, scale), description)
 
@@ -165,9 +165,9 @@ def _read_head(split: FileText, size: int) -> tuple[TextBlock, int] | None:
         if last is not None and len(block.data) + len(last.data) <= size:
             block = msgspec.structs.replace(block, data=block.data + last.data)
         return block, len(block.data)
-    # The compression of the rest is unknown without reading it, so assume that of the beginning.
-    share = len(block.data) / (len(block.data) + sum(len(rest.data) for rest in blocks))
-    return block, max(1, round(share * (split.end - split.start)))
+    # The file size of the block is unknown, so assume a uniform compression ratio for the split.
+    fraction = len(block.data) / (len(block.data) + sum(len(rest.data) for rest in blocks))
+    return block, max(1, round(fraction * (split.end - split.start)))
 
 
 def _sample_items(source: ItemInput, share: float, slots: int, items_per_chunk: int) -> SampleInput:

@@ -53,8 +53,8 @@ def stable_chunks(items: ItemInput, items_per_chunk: int) -> Iterator[InlineItem
         index += len(batch)
         if not keeps_its_items(items.records):
             data_bytes = meter.measure(batch, data_bytes)
-        most = min(index // CHUNKS_PER_DOUBLING, CHUNK_BYTES_TARGET * len(batch) // data_bytes)
-        size = smallest << max(0, (most // smallest).bit_length() - 1)
+        items_max = min(index // CHUNKS_PER_DOUBLING, CHUNK_BYTES_TARGET * len(batch) // data_bytes)
+        size = smallest << max(0, (items_max // smallest).bit_length() - 1)
 
 
 def describe_chunk(chunk: InlineItems, *, is_of_map: bool = False) -> SplitContent | None:

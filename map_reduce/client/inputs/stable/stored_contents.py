@@ -64,13 +64,13 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
         reading = ("pickled items", split.keyed)
     else:
         return None
-    if (pieces := _load_plain(data)) is None:
+    if (chunks := _load_plain(data)) is None:
         return None
     of_bytes = digest_values(reading, split.first_index, hash_bytes(data))
     if not isinstance(split, PartItems):
         return SplitContent(of_bytes)
-    keys = fingerprint_items([key for some, _ in pieces for key in some])
-    values = fingerprint_items([value for _, some in pieces for value in some])
+    keys = fingerprint_items([key for some, _ in chunks for key in some])
+    values = fingerprint_items([value for _, some in chunks for value in some])
     digest = digest_values(reading, split.first_index, keys.digest, values.digest)
     return SplitContent(digest, tokens=values.tokens, released=(digest, of_bytes, of_bytes))
 
@@ -78,13 +78,13 @@ def _describe(split: Split, block: bytes) -> SplitContent | None:
 def _load_plain(pickles: bytes) -> list[Any] | None:
     """Load a series of concatenated pickles. Return None unless they contain only plain values."""
     file = io.BytesIO(pickles)
-    pieces = []
+    values = []
     try:
         while file.tell() < len(pickles):
-            pieces.append(_PlainUnpickler(file).load())
+            values.append(_PlainUnpickler(file).load())
     except (pickle.UnpicklingError, EOFError):
         return None
-    return pieces
+    return values
 
 
 class _PlainUnpickler(pickle.Unpickler):
