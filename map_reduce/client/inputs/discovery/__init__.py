@@ -1,4 +1,4 @@
-"""Finds the files that paths, patterns and URLs name. No other code lists folders for input.
+"""Expands paths, patterns and URLs into files. No other code lists folders for input.
 
 This package runs in the script. Start with ``listing.py``, which collects the files of all paths in
 one ``FileInput``.

@@ -27,17 +27,18 @@ SomeInput = TypeVar("SomeInput", bound=AnyInput)
 
 
 def with_columns(data: Any, names: Sequence[str]) -> Any:
-    """Return the input in a form that has columns of these names, if it consists of paths."""
+    """Convert file paths to a table input if the job selects the columns ``names`` from them."""
     first = data[0] if isinstance(data, list | tuple) and data else data
     if not (names and isinstance(first, str | os.PathLike | Files)):
         return data
-    from map_reduce.client.inputs.inference.tables import as_table  # late: it reads files
+    # Imported lazily, because it loads the file readers.
+    from map_reduce.client.inputs.inference.tables import as_table
 
     return as_table(data, names)
 
 
 def with_only_reading(data: Any) -> Any:
-    """Return bare paths as ``Parquet`` or ``Excel`` if they name such files."""
+    """Convert bare paths to ``Parquet`` or ``Excel`` if they refer to files in that format."""
     first = data[0] if isinstance(data, list | tuple) and data else data
     if not isinstance(first, os.PathLike) and not isinstance(data, str):
         return data
@@ -46,27 +47,30 @@ def with_only_reading(data: Any) -> Any:
     named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*|/+$", "", os.fsdecode(first)))
     if named not in ("parquet", "excel"):
         return data
-    from map_reduce.client.inputs.inference.tables import as_binary_table  # late: it reads files
+    # Imported lazily, because it loads the file readers.
+    from map_reduce.client.inputs.inference.tables import as_binary_table
 
     return as_binary_table(data, named)
 
 
 def with_types(session: Session | None, source: SomeInput) -> SomeInput:
-    """Return an input with the types of its columns settled, if it is CSV that has some."""
+    """Resolve the column types of a typed CSV input. Return any other input unchanged."""
     cells = source.format.rows.cells if isinstance(source, FileInput) else None
     if cells is None or cells.is_settled:
         return source
-    from map_reduce.client.inputs.inference.column_types import settle_types  # late: it samples
+    # Imported lazily, because it loads the code that samples files.
+    from map_reduce.client.inputs.inference.column_types import settle_types
 
     return cast("SomeInput", settle_types(session, cast("FileInput", source)))
 
 
 def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
-    """Return the argument ``types={…}`` for each input or dataset whose types were inferred."""
+    """Return the equivalent ``types={…}`` argument for each input whose types were inferred."""
     found = []
     for cells in map(find_cell_rules, sources):
         if cells is not None and cells.is_inferred:
-            from map_reduce.readers.csv.cell_types import format_types  # late: few jobs need it
+            # Imported lazily, because few jobs need it.
+            from map_reduce.readers.csv.cell_types import format_types
 
             found.append(format_types(cells.types))
     return tuple(found)
@@ -75,9 +79,10 @@ def list_inferred_types(sources: Iterable[object]) -> tuple[str, ...]:
 def warn_of_named_partitions(
     data: AnyInput, work: object, is_copied: Callable[[], bool] = lambda: False
 ) -> None:
-    """Warn if ``work``, a plan or a job's functions, uses a column that needs ``partitions=``."""
+    """Warn if a plan or a job's functions (``work``) use a column that needs ``partitions=``."""
     if isinstance(data, FileInput) and data.format.rows.kind and "=" in "".join(data.paths[:1]):
-        from map_reduce.client.inputs.inference import partition_warnings  # few jobs need it
+        # Imported lazily, because few jobs need it.
+        from map_reduce.client.inputs.inference import partition_warnings
 
         partition_warnings.warn_of_partitions(data, work, is_copied)
 
@@ -85,8 +90,10 @@ def warn_of_named_partitions(
 def recognise_inputs(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
-    """Return described inputs and their map function, with what samples of the files show.
-    The user is told of it through ``session``."""
+    """Sample the input files, and return the inputs and map function adjusted to the findings.
+
+    The findings are reported to the user through ``session``.
+    """
     sources = [with_types(session, source) for source in sources]
     has_findings = any(
         one.format.rows.kind == "csv"
@@ -97,6 +104,7 @@ def recognise_inputs(
     needs_mark = type(function) is Fields and function.is_number and not function.decimal
     if not (has_findings or needs_mark):
         return [*sources], function
-    from map_reduce.client.inputs.inference.samples import recognise  # late: few jobs need it
+    # Imported lazily, because few jobs need it.
+    from map_reduce.client.inputs.inference.samples import recognise
 
     return recognise(session, sources, function)
