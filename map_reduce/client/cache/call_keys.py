@@ -84,8 +84,7 @@ class CachedCalls(NamedTuple):
         return f"{self.name} differs from its last run: {change}" if change else ""
 
     def warn_if_starting_over(self, store: CacheStore, job_name: str) -> None:
-        """Warn if these calls have no cached results, although the last run's results are still
-        cached.
+        """Warn if these calls have no cached results, but the last run's are still cached.
 
         This warns even about a code edit, because programs can turn the warning into an error to
         avoid paying for the calls again. Call this before :meth:`note_run`.

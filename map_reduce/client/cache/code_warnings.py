@@ -1,5 +1,4 @@
-"""Warns before a job starts about code that cannot be fingerprinted, or changes that a version
-hides.
+"""Warns before a job starts if code has no fingerprint, or if a version hides changes to it.
 
 With a version, cache keys stay the same when the code is edited. So a *note* next to the entries
 records the fingerprint parts of the code that produced the first of them, and later runs compare
@@ -29,8 +28,7 @@ KEYS_AT_EACH_END = 32
 
 
 class CachedCode(NamedTuple):
-    """The fingerprint of some code, with the cache keys under which a job stores or reuses its
-    results.
+    """A code fingerprint, with the cache keys under which a job stores or reuses the results.
 
     Attributes:
         kind: what the keys refer to.

@@ -48,14 +48,12 @@ class CachedFeed(NamedTuple):
     salt: str = ""
 
     def derive_keys(self, digests: Iterable[bytes]) -> list[str]:
-        """Return the cache keys for a split's digests, starting with the current fingerprint's
-        keys."""
+        """Return the cache keys for a split's digests, with the current fingerprint's first."""
         pairs = product(dict.fromkeys(self.fingerprint.digests), dict.fromkeys(digests))
         return [derive_key(ENTRY_FORMAT, PYTHON, code, content) for code, content in pairs]
 
     def list_keys(self) -> list[list[str]]:
-        """Return each split's cache keys: the current key, followed by the keys of earlier
-        releases.
+        """Return each split's cache keys: the current key, then the keys of earlier releases.
 
         A split that cannot be cached gets an empty list.
         """

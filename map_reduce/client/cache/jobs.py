@@ -61,8 +61,7 @@ def look_up_job(
 def _with_seed(
     feed: CachedFeed, job: Job, sources: Sequence[object], ends: Sequence[int]
 ) -> CachedFeed:
-    """Return a feed whose keys also depend on the seed, and on the input that each split is
-    from."""
+    """Return a feed whose keys also depend on the seed, and on the input of each split."""
     inputs = describe_job_places(sources)
     numbers = (bisect_right(ends, index) for index in range(len(feed.contents)))
     contents = [

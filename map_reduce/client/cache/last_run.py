@@ -76,8 +76,7 @@ def save_run(store: CacheStore, owner: EntryOwner, feed: CachedFeed, run: FeedRu
 
 
 def warn_of_changed_limits(store: CacheStore, owner: EntryOwner, feed: CachedFeed) -> None:
-    """Warn once if a feed misses its function's cached results because call limits were added or
-    removed.
+    """Warn once if cached results are unusable because call limits were added or removed.
 
     With call limits, the cache stores individual call results. Without them, it stores chunks.
     """

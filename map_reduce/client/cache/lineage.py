@@ -126,8 +126,7 @@ class Lineage:
         return [content for read in reads for content in self._sources[read.source].contents]
 
     def _find(self, number: int, store: StageStore) -> tuple[str, StoredStage | None]:
-        """Return a stage's key and cached manifest, if any. Earlier releases' keys are tried
-        too."""
+        """Return a stage's key and any cached manifest, also trying earlier releases' keys."""
         if (call := self._planned[number].call) and call.stand_in:
             # A stage that returns default values must not be cached, or a later run would take them
             # for real call results.
@@ -144,8 +143,7 @@ class Lineage:
         return keys[0], None
 
     def _key(self, number: int, version: int) -> str:
-        """Return a stage's key. ``version`` indexes the ``digests`` of contents and
-        fingerprints."""
+        """Return a stage's cache key. ``version`` is an index into each ``digests`` tuple."""
         code = self._codes[number]
         parts: list[str | bytes | int] = [
             code.output.digests[version],

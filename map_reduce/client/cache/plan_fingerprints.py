@@ -26,8 +26,7 @@ from map_reduce.job import Cache
 
 
 class FeedCode(NamedTuple):
-    """The code that determines a feed's pairs, excluding its input and the other sides of its
-    joins.
+    """The code that determines a feed's pairs, excluding its input and what it is joined with.
 
     Attributes:
         is_cached: whether the feed's pairs are worth caching.
@@ -105,8 +104,7 @@ class Fingerprinter:
         self._known: dict[tuple[int, ...], Fingerprint] = {(): self.declared}
 
     def take(self, parts: Iterable[PlanPart], end: str = "") -> Fingerprint:
-        """Return the fingerprint of a series of steps. ``end`` names the output of the last
-        step."""
+        """Return the fingerprint of a series of steps. ``end`` names their kind of output."""
         functions: list[Any] = []
         typed: list[object] = [end]
         # This is the form in release 0.4.0, whose data frames had no known types.
@@ -134,8 +132,7 @@ class Fingerprinter:
         return code if code == old else code._replace(released=(code.digest, old.digest))
 
     def take_functions(self, functions: list[Any], version: str | None = None) -> Fingerprint:
-        """Return the fingerprint of the functions and of the dependencies that the user has
-        declared.
+        """Return the fingerprint of the functions and of the user's declared dependencies.
 
         Args:
             version: the step's own version, which replaces both the code and the declared

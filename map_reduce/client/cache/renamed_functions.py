@@ -75,8 +75,7 @@ class Namesake(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Choice(NamedTuple):
-    """A name's chosen digest, its stored member, and the members whose results it could take
-    over."""
+    """A name's chosen digest, its stored note, and other names whose results it could use."""
 
     name: Name
     digest: bytes
@@ -109,8 +108,7 @@ class Namesakes:
         return any(self._choices[name.exact].digest != name.exact for name, _ in new)
 
     def apply(self, fingerprint: Fingerprint) -> Fingerprint:
-        """Replace the digest of a ``fingerprint_code`` result with the digest chosen for its
-        name."""
+        """Return a ``fingerprint_code`` result with the digest that was chosen for its name."""
         if (choice := self._choices.get(fingerprint.digest)) is None:
             return fingerprint
         return fingerprint._replace(digest=choice.digest, is_taken_over=choice.is_taken_over)

@@ -26,8 +26,7 @@ class FeedHistory(NamedTuple):
 
 
 class _Reuse(NamedTuple):
-    """The number of a feed's files or items that are reused, and the reasons for mapping the
-    others.
+    """The number of a feed's files or items that are reused, and why the others are mapped.
 
     Attributes:
         in_part: the number of mapped files that are partly reused.

@@ -113,8 +113,7 @@ class FunctionCheck:
         return sampled or Sampled(b"", 0)
 
     def run(self, sample: SampleWork | None = None) -> Sampled | None:
-        """Unpickle the functions and map the sample on a node, trying the next node if a worker
-        dies.
+        """Unpickle the functions and map the sample on a node. If a worker dies, try another.
 
         This detects errors early, and finds the key ranges for sorting. The job does not depend on
         the check: if no node responds within ``CHECK_S_MAX``, the result is None and the job is
@@ -154,16 +153,14 @@ class FunctionCheck:
         return None
 
     def can_run_job(self, member: Member) -> bool:
-        """Return whether a node is known to have the slots, GPUs and packages that the job
-        needs."""
+        """Return whether a node is known to have the slots, GPUs and packages for the job."""
         capacity = self._session.loop_capacities.get(member)
         if capacity is None or member in self._avoided:
             return False
         return capacity.slots > 0 and capacity.gpus >= (self._options.gpus_per_worker or 0)
 
     def list_lanes(self, readers: Sequence[Member]) -> list[Member]:
-        """Return the usable readers, each repeated once per line count that it can run
-        concurrently."""
+        """Return the usable readers, each repeated for every line count it can run in parallel."""
         each = (
             min(self._session.capacity()[0], ENGINE_COUNTS_MAX) if self._session.uses_engine else 1
         )
@@ -174,8 +171,7 @@ class FunctionCheck:
         return self._start(member, self._stand_ins, count=work)
 
     def await_count(self, member: Member, check_id: str, wait_s: float) -> tuple[LineCount, ...]:
-        """Wait for a node's line counts. Raises ClusterError, or the error that occurred on the
-        node."""
+        """Wait for a node's line counts. Raises ClusterError, or the node's own error."""
         return self._await_success(member, check_id, time.monotonic() + wait_s).counted
 
     @cached_property

@@ -177,8 +177,7 @@ def _find_lacking(
 def _choose_avoided(
     missing: Mapping[str, set[Member]], nodes: Collection[Member]
 ) -> frozenset[Member]:
-    """Return the nodes that are missing a module that other nodes have, unless no node would
-    remain.
+    """Return the nodes that are missing a module that others have, unless no node would remain.
 
     The job may never execute the import. If it does, its error names the package.
     """

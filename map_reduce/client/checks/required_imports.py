@@ -91,8 +91,7 @@ def _runs_later(function: types.FunctionType) -> bool:
 
 
 def _find_imported_globals(name: str, namespace: Mapping[str, Any]) -> dict[str, str]:
-    """Map the globals that a worker can only get from a module's leading imports to their
-    packages."""
+    """Map the globals that a worker only gets from a module's leading imports to packages."""
     imported: dict[str, str] = {}
     for module, variables in _parse_leading_imports(read_own_source(name) or ""):
         top = module.partition(".")[0]

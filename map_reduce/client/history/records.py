@@ -123,14 +123,12 @@ class JobRecord:
 
     @property
     def error(self) -> MapReduceError | None:
-        """The exception that ``result()`` raised or would raise, or None if the job did not
-        fail."""
+        """The exception that ``result()`` raised or would raise, or None if it would not."""
         return None if self._failure is None else to_exception(self._failure)
 
     @property
     def failed_calls(self) -> list[FailedCall]:
-        """The failed calls that :func:`~map_reduce.client.history.replay.replay_call` can
-        repeat."""
+        """The calls that :func:`~map_reduce.client.history.replay.replay_call` can repeat."""
         return list_failed_calls(self._failure, self._tally)
 
     def explain(self) -> Explanation:
@@ -150,8 +148,7 @@ class JobRecord:
         return plain
 
     def __str__(self) -> str:
-        """Format the record for a terminal, neutralising control characters in other users'
-        text."""
+        """Format the record for a terminal, replacing control characters in other users' text."""
         times = [("submitted", self.submitted_at_s), ("ended", self.ended_at_s)]
         rows = [("job", short_id(self.id)), ("name", self.name)]
         rows += [row for row in (("title", self.title), ("owner", self.owner)) if row[1]]

@@ -58,8 +58,7 @@ BYTES_MAX = 16 << 20
 
 
 class FailedCall(NamedTuple):
-    """A failed call of a user's function: a description of its record, and its pickled
-    arguments."""
+    """A failed call of a user's function, with its record's location and pickled arguments."""
 
     where: str
     pickled: bytes

@@ -81,8 +81,7 @@ class ClusterHistory:
         return best
 
     def get_lines(self, message: GetPastJobs) -> PastJobs:
-        """Return the response of the first node that knows all these jobs, or else the last
-        response."""
+        """Return the first response that has all requested jobs, or else the last response."""
         reply = None
         problems = []
         for member in self._session.members():

@@ -18,8 +18,7 @@ _function_numbers = itertools.count(1)
 
 
 def describe_cells(files: Csv[Any]) -> tuple[CellRules, Converters]:
-    """Return the rules for parsing CSV cells, and the user's converter functions that they refer
-    to."""
+    """Return the rules for parsing CSV cells, and the converter functions that they refer to."""
     types = []
     converters = {}
     for name, kind in () if isinstance(files.types, str) else files.types:

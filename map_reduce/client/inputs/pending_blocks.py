@@ -96,8 +96,7 @@ class PendingBlocks:
         self.await_check()
 
     def store_functions(self, ref: BlockRef, pickled: bytes) -> None:
-        """Store the job's functions immediately, since the check needs them. Raises
-        ClusterError."""
+        """Store the functions immediately, since the check needs them. Raises ClusterError."""
         if self._session.is_embedded:
             self._session.blocks.put(ref.name, pickled, digest=ref.digest)
         else:

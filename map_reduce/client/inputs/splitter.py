@@ -246,8 +246,7 @@ class InputSplitter:
     def _chunks(
         self, source: ItemInput, contents: list[SplitContent | None]
     ) -> Iterator[InlineItems]:
-        """Yield the pickled chunks. For stable splits, append their descriptions to
-        ``contents``."""
+        """Yield the pickled chunks. If they are stable, describe each in ``contents``."""
         items_per_chunk = self._session.cluster.items_per_chunk
         if not self._stable:
             yield from source.chunks or item_chunks(source, self._slots, items_per_chunk)

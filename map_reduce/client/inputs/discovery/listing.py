@@ -287,8 +287,7 @@ class _RemoteFiles:
         return _PathMatches(address, listing.files, listing.is_listed)
 
     def name_of(self, file: StoredFile) -> str:
-        """Return a display name for the file that has no credentials and is unique within the
-        job."""
+        """Return a display name for the file, without credentials and unique within the job."""
         name = first = public_name(file.address)
         number = 1
         while self._names.setdefault(name, file.address) != file.address:

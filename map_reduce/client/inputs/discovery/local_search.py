@@ -130,8 +130,7 @@ class LocalSearch(FileSearch[str]):
         return entries
 
     def _warn_of_link(self, link: str) -> None:
-        """Warn that a symlinked folder is not read, if its target is outside the searched
-        folder."""
+        """Warn that a symlinked folder is not read, if it points outside the searched folder."""
         start = real_path(self._given.partition("**")[0] or ".")
         if not f"{real_path(link)}/".startswith(join_path(start, "")):
             inside = join_path(link, "**", self._pattern.file_name)

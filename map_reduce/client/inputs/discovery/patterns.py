@@ -68,8 +68,7 @@ class PathPattern:
         )
 
     def _positions(self, folder: Names) -> set[int]:
-        """Return all positions in the pattern that can be reached by matching this folder's
-        path."""
+        """Return all pattern positions that can be reached by matching this folder's path."""
         if folder not in self._known:
             before = self._positions(folder[:-1])
             self._known[folder] = self._skip_globstars(
@@ -94,8 +93,7 @@ class PathPattern:
         )
 
     def _skip_globstars(self, positions: set[int]) -> set[int]:
-        """Add the position after each ``**`` in ``positions``, since ``**`` can match zero
-        folders."""
+        """Add the position after each ``**`` in ``positions``, as it can match zero folders."""
         for at, part in enumerate(self._parts):
             if part == "**" and at in positions:
                 positions.add(at + 1)

@@ -222,8 +222,7 @@ class FileSearch(ABC, Generic[File]):
 
     @abstractmethod
     def _distinct(self, files: dict[str, File]) -> dict[str, File]:
-        """Return the files in sorted order, without links or redirects to other files among
-        them."""
+        """Return the files in sorted order, without links or redirects to others among them."""
 
     @abstractmethod
     def _read(self, path: str) -> bytes:

@@ -52,8 +52,7 @@ def are_current_in_delta(
     partitions: Partitions,
     warn: Callable[[str], None],
 ) -> bool:
-    """Return whether the latest version of a Delta table contains all these files and all their
-    rows.
+    """Return whether a Delta table's latest version contains all these files and their rows.
 
     Args:
         log: the file names in the ``_delta_log`` folder.
@@ -129,8 +128,7 @@ def parse_delta_actions(name: str, data: bytes) -> dict[str, list[Any]]:
 def _list_ignored_metadata(
     versions: list[Any], files: Sequence[str], partitions: Partitions
 ) -> Iterator[str]:
-    """Yield descriptions of how the columns in the files can differ from the Delta table's
-    columns."""
+    """Yield the ways in which the columns in the files can differ from the Delta table's."""
     metadata = versions[-1]
     if len({version.get("schemaString") for version in versions}) > 1:
         yield "changes of the schema"
@@ -152,8 +150,7 @@ def _list_ignored_metadata(
 def are_current_in_hudi(
     root: str, files: Sequence[str], log: Sequence[str], list_folders: ListFolders
 ) -> bool:
-    """Return whether each Hudi file is committed, is its group's only version, and has no log
-    files.
+    """Return whether each Hudi file is committed, is its group's only version, and has no logs.
 
     Args:
         log: the file names in the ``.hoodie`` folder.

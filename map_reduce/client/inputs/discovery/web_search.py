@@ -75,8 +75,7 @@ class WebSearch(RemoteSearch):
 
     @staticmethod
     def _is_folder(file: StoredFile) -> bool:
-        """Return whether the server redirected the file's URL to the same name with a trailing
-        slash."""
+        """Return whether the server redirected the URL to the same name with a trailing slash."""
         is_same = bool(file.redirect) and path_below(file.address, file.redirect) == ()
         return is_same and file.redirect.partition("?")[0].endswith("/")
 
@@ -179,8 +178,7 @@ class WebSearch(RemoteSearch):
         return path, link, self._is_folder(file)
 
     def _warn_of_link(self, folder: Names, link: str) -> None:
-        """Warn about a skipped link to another folder or server, if its name matches the
-        pattern."""
+        """Warn about a skipped link to another folder or server, if its name would match."""
         name = unquote(link.partition("?")[0].rpartition("/")[2])
         wanted = self._pattern.file_name
         is_alike = wanted != "*" and fnmatchcase(name, wanted)

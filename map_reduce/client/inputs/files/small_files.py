@@ -63,8 +63,7 @@ def group_small_files(
 def _fill(
     ends: Sequence[int], run_ends: Sequence[int], bytes_max: int, multiple: int
 ) -> list[range]:
-    """Greedily group files into ranges of at most ``bytes_max``. A larger file gets its own
-    range."""
+    """Greedily group files into ranges of at most ``bytes_max``. A larger file stays alone."""
     groups = []
     index = 0
     while index < len(run_ends):

@@ -139,8 +139,7 @@ class TextBlock(msgspec.Struct, frozen=True):
     """Number of bytes read from the file or file part, up to the end of this block."""
 
     def records(self, bytes_max: int, *, typed: bool = False) -> list[tuple[Any, Any, str, int]]:
-        """Return (key, record, path, number) for the records in the block's first ``bytes_max``
-        bytes.
+        """Return (key, record, path, number) for the records in the first ``bytes_max`` bytes.
 
         Undecodable records are omitted. CSV cells remain strings unless ``typed`` is true.
         """
@@ -225,8 +224,7 @@ class FileCuts:
         return FilePlan(combined, self.stamps, total_bytes, unread)
 
     def plan_as_blocks(self) -> FilePlan | None:
-        """Return splits that contain exactly the same records as the blocks of
-        :func:`read_file_blocks`.
+        """Return splits that match the blocks of :func:`read_file_blocks` record for record.
 
         This reads all files completely. Returns None unless every file is local text that needs no
         decompression or conversion.
@@ -282,8 +280,7 @@ class FileCuts:
 
     @contextlib.contextmanager
     def _reading(self, number: int) -> Iterator[None]:
-        """Catch a read error and mark the file at this index as skipped, if the input allows
-        that."""
+        """Catch a read error and mark the file at this index as skipped, if that is allowed."""
         files = self._files
         try:
             yield
@@ -387,8 +384,7 @@ def _needs_count(parts: Sequence[FileText], numbered: bool) -> bool:
 def _move_to_records(
     parts: Sequence[FileText], known: Mapping[FileText, LineCount]
 ) -> list[FileText]:
-    """Return a file's parts with line numbers, and with boundaries moved to the starts of
-    records."""
+    """Return a file's parts with line numbers, and with boundaries moved to record starts."""
     from map_reduce.client.inputs.files.line_boundaries import record_starts
 
     whole = msgspec.structs.replace(parts[0], end=parts[-1].end)
@@ -457,8 +453,7 @@ def _split_by_scanning(
 def _combine_small_files(
     texts: list[FileText], split_bytes: int, slots: int, multiple: int
 ) -> tuple[FileText | FileTexts, ...]:
-    """Return the splits, with consecutive small files grouped as described in
-    ``small_files.py``."""
+    """Return the splits, with consecutive small files grouped (see ``small_files.py``)."""
     sizes = [text.end - text.start for text in texts]
     run_ends: list[int] = []
     for (whole, _), run in itertools.groupby(

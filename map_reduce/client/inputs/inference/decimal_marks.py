@@ -36,9 +36,7 @@ class ColumnSample(NamedTuple):
     """A function that counts the cell values in the file's other columns, which is seldom needed.
     """
     has_semicolons: bool
-    """Whether the file is separated by semicolons, which is common where the decimal mark is a
-    comma.
-    """
+    """Whether the file is separated by semicolons, which is common with decimal commas."""
 
 
 class Signs(NamedTuple):

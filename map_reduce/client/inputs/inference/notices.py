@@ -52,8 +52,7 @@ def describe_format(files: FileInput) -> list[str]:
 
 
 def describe_guesses(format: TextFormat) -> list[str]:
-    """Return messages about the title lines and the encoding that a reader has detected in a
-    file."""
+    """Return messages about the title lines and the encoding that were detected in a file."""
     findings = []
     if lines := format.rows.title_lines:
         what = "1 line" if lines == 1 else f"{lines} lines"

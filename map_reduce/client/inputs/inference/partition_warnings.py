@@ -45,8 +45,7 @@ _READERS = {"csv": "Csv", "json": "JsonLines", "array": "JsonArray"}
 
 
 def warn_of_partitions(files: FileInput, work: object, is_copied: Callable[[], bool]) -> None:
-    """Warn once if ``work`` uses a missing or mistyped partition column, and suggest
-    ``partitions=``.
+    """Warn once, suggesting ``partitions=``, if ``work`` uses a missing or mistyped column.
 
     Args:
         is_copied: returns whether entire rows can end up in the result.
@@ -113,8 +112,7 @@ def _infer_type(name: str, values: set[str]) -> str:
 
 
 def _collect_texts(work: object) -> set[str]:
-    """Return the strings that occur in the arguments of steps and in the code of their
-    functions."""
+    """Return the strings in the arguments of steps and in the code of their functions."""
     seen = {id(work): work}
     waiting = [work]
     while waiting:
@@ -168,8 +166,7 @@ def _list_partitions(files: FileInput) -> dict[str, set[str]]:
 
 
 def _read_own_columns(files: FileInput) -> Collection[str] | None:
-    """Return the columns that are available without ``partitions=``, or None if they are
-    unknown."""
+    """Return the columns that are available without ``partitions=``, or None if unknown."""
     paths = [path for path in files.paths if path not in files.pipes]
     # Ignore warnings and errors here, because the job reports them when it reads the files.
     with no_warnings(), suppress(InputError, OSError):

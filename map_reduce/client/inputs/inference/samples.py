@@ -88,8 +88,7 @@ class FileSample(NamedTuple):
 def recognise(
     session: Session | None, sources: Sequence[AnyInput], function: Any = None
 ) -> tuple[list[AnyInput], Any]:
-    """Return the inputs and the map function, adjusted to the sampled files. Report the
-    findings."""
+    """Return the inputs and the map function, adjusted to the samples. Report the findings."""
     fields = function if type(function) is Fields else None
     needs_mark = fields is not None and fields.is_number and not fields.decimal
     samples = [
@@ -239,8 +238,7 @@ def _sample_file(
 def _read_blocks(
     first: TextBlock, rest: Iterator[TextBlock], size_bytes: int
 ) -> dict[str, list[TextBlock]]:
-    """Read blocks until their total size reaches ``size_bytes``, and return them grouped by
-    path."""
+    """Read blocks until they total ``size_bytes``, and return them grouped by path."""
     blocks = {first.path: [first]}
     remaining = size_bytes - len(first.data)
     # Ignore errors here, because the job reports them when it reads the file.

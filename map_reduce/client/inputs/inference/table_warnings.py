@@ -184,8 +184,7 @@ def _has_names(first: list[str], others: list[list[str]]) -> bool:
 
 
 def _has_units(first: list[str], others: list[list[str]]) -> bool:
-    """Return whether ``first`` looks like a row of units, with words only in the numeric
-    columns."""
+    """Return whether ``first`` looks like a row of units, with words only in numeric columns."""
     numeric = _numeric_columns(others)
     words = [cell for cell, is_number in zip(first, numeric, strict=True) if is_number and cell]
     others_empty = not any(

@@ -90,8 +90,7 @@ def _as_files(data: Any) -> Files | None:
 
 
 def _detect(files: Files, columns: Collection[str]) -> str:
-    """Return the files' format as a key of ``INPUT_FORMATS``, or "" if they can be read only
-    once."""
+    """Return the files' format as a key of ``INPUT_FORMATS``, or "" for a pipe."""
     named = format_of_name(re.sub(r"(?<=\w)\?\w+=.*", "", files.paths[0])) if files.paths else ""
     if named not in ("", "json", "jsonl"):
         return named

@@ -105,8 +105,7 @@ class ItemSnapshot:
             self.contents = pickler.memo.copy()
 
     def has_changed(self) -> bool:
-        """Return whether the object differs from its pickle, ignoring the contents of shared
-        parts."""
+        """Return whether the object differs from its pickle, ignoring changes in shared parts."""
         now = ItemSnapshot(self.value, lambda value: self.parts.get(id(value)))
         return bool(self.data) and now.data != self.data
 
@@ -119,8 +118,7 @@ class ItemSnapshot:
 
 
 def take_snapshots(source: Iterator[Any]) -> Iterator[Any]:
-    """Yield each item of ``source`` unchanged, as a copy, or wrapped in an
-    :class:`ItemSnapshot`."""
+    """Yield each item of ``source`` unchanged, as a copy, or as an :class:`ItemSnapshot`."""
     recorder = _Recorder()
     constants = {ItemSnapshot, *ATOMS}
     # chain() ensures that the source is not advanced again after it is exhausted.

@@ -206,8 +206,7 @@ class _Scanner:
         self._closed = threading.Event()
 
     def close(self) -> None:
-        """Shut down the thread pools. After an error or Ctrl-C, hashing stops at the current
-        chunk."""
+        """Shut down the thread pools. After an error or Ctrl-C, hashing stops promptly."""
         self._closed.set()
         self._file_threads.shutdown(cancel_futures=True)
         self._part_threads.shutdown(cancel_futures=True)
@@ -293,8 +292,7 @@ class _Scanner:
         return numbered, digests
 
     def _hash(self, file: OpenFile, part: FileText, *, count: bool) -> tuple[bytes, int]:
-        """Return a part's digest and its number of line endings, which is 0 unless ``count`` is
-        set."""
+        """Return a part's digest, and its number of line endings (0 unless ``count`` is set)."""
         counts = []
 
         def inspect(data: bytes) -> None:

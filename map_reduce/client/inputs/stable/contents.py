@@ -38,8 +38,7 @@ class SplitContent(NamedTuple):
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """The split's current digest, followed by its digests in releases 0.6.0, 0.5.0 and
-        0.4.0."""
+        """The split's current digest, then its digests in releases 0.6.0, 0.5.0 and 0.4.0."""
         return self.digest, *(self.released or (self.digest,) * 3)
 
     def depending_on(self, *values: object) -> SplitContent:
