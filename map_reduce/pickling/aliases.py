@@ -1,9 +1,11 @@
-"""Lets a process load pickles of an earlier run as if this run had made them.
+"""Loads the pickles of an earlier run as if the current run had written them.
 
 Pickles refer to the script's classes and markers by random tokens, and to the user's modules by
-their files. An alias leads from an earlier token to the present one. Such pickles also have the
-earlier definitions of their classes. One is used only if the worker has not got that class yet,
-and only until this run's definition arrives, for example with items.
+their file paths. An *alias* maps a token of an earlier run to the current run's token.
+
+An old pickle also contains the old definitions of its classes. Such a definition is provisional:
+it is used only if the worker does not have the class yet, and only until the worker receives the
+current definition, for example with a batch of items.
 """
 
 from __future__ import annotations
@@ -20,16 +22,19 @@ _TEMPORARY: ContextVar[Mapping[str, str] | None] = ContextVar("aliases", default
 
 
 def adopt_tokens(earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]) -> None:
-    """Make the tokens of an earlier run stand for this run's objects of the same names.
+    """Map the tokens of an earlier run to the current run's objects with the same names.
 
-    Call it in a worker after the job's functions are loaded, and before the earlier pickles are.
+    Call this in a worker after loading the job's functions, and before loading the old pickles.
     """
     PROCESS.aliases.update(find_aliases(earlier, current))
 
 
 def load_with_aliases(load: Callable[[bytes], Any], data: bytes, aliases: Mapping[str, str]) -> Any:
-    """Load one pickle of an earlier run. The aliases hold for nothing else, because the script can
-    still use the earlier tokens itself, as a notebook does that has defined a class twice."""
+    """Load a pickle of an earlier run, with aliases that apply only during this call.
+
+    The aliases are temporary because the script can still be using the old tokens, for example
+    in a notebook that has defined a class twice.
+    """
     previous = _TEMPORARY.set(aliases)
     try:
         return load(data)
@@ -40,7 +45,7 @@ def load_with_aliases(load: Callable[[bytes], Any], data: bytes, aliases: Mappin
 def find_aliases(
     earlier: Sequence[tuple[str, str]], current: Sequence[tuple[str, str]]
 ) -> dict[str, str]:
-    """Return this run's tokens, by the earlier tokens that have the same names."""
+    """Return a mapping from old tokens to the current tokens with the same names."""
     aliases: dict[str, str] = {}
     tokens: dict[str, set[str]] = {}
     for name, token in current:
@@ -53,12 +58,12 @@ def find_aliases(
 
 
 def resolve(token: str) -> str:
-    """Return this run's token for a token of any run."""
+    """Translate an earlier run's token to the current one. Other tokens are returned unchanged."""
     return (_TEMPORARY.get() or PROCESS.aliases).get(token, token)
 
 
 def track_class(token: str, make: Callable[[], Any]) -> Any:
-    """Return this process's class for the token; the one that ``make`` returns if there is none."""
+    """Return the class registered under ``token``, creating it with ``make`` if necessary."""
     current = resolve(token)
     if current == token:
         known = cloudpickle_internals.find_tracked(token) if is_in_script() else None
@@ -81,7 +86,7 @@ def track_class(token: str, make: Callable[[], Any]) -> Any:
 
 
 def add_globals(namespace: dict[str, Any], values: Mapping[str, Any]) -> None:
-    """Add the globals that are missing, or that only an earlier definition has brought."""
+    """Add ``values`` to a namespace, overwriting only the provisional globals of earlier runs."""
     is_main = namespace is vars(PROCESS.main)
     for name, value in values.items():
         if name not in namespace:

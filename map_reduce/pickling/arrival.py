@@ -1,18 +1,18 @@
-"""Prepares a worker process for a job's functions.
+"""Prepares a worker process to run a job's functions.
 
-Before the functions are unpickled, their *code bundle* is loaded, which the client has made
+Before a worker unpickles the functions, it loads their *code bundle*, which the client has built
 (``shipping/bundle.py``). The steps are::
 
-    folder         the script's working folder, if the node sees it          (working_folder.py)
-    settings       environment, argv, import path                            (process_settings.py)
-    finder         serves the sources in the bundle, before any other        (module_loader.py)
-    imports        of the modules that the script had loaded, in its order
-    settings       all of them: the script may have changed what its modules set
-    changes        of installed packages, as soon as these are imported      (changes.py)
-    comparison     of the variables of an installed command                  (comparison.py)
-    state          of the user's modules, as it was in the script            (restoring.py)
+    folder         enter the script's working folder, if it is accessible    (working_folder.py)
+    settings       set the environment, argv and the import path             (process_settings.py)
+    finder         give the bundle's sources priority over other modules     (module_loader.py)
+    imports        import the script's modules, in the script's order
+    settings       apply the rest, overriding what the imports have set
+    changes        patch installed packages as soon as they are imported     (changes.py)
+    comparison     compare the variables of an installed command             (comparison.py)
+    state          restore the script's state of the user's modules          (restoring.py)
 
-A worker of a ``Pool`` loads further bundles. These add what is missing, and change nothing else.
+A ``Pool`` worker can load additional bundles. They only add what the worker is missing.
 """
 
 from __future__ import annotations
@@ -36,43 +36,49 @@ from map_reduce.util import environment
 
 
 class CodeBundle(NamedTuple):
-    """Everything that a job's functions need to be loaded and to run. Stored pickles contain the
-    fields in this order."""
+    """The modules, state and settings that a worker needs to load and run a job's functions.
+
+    Stored pickles depend on the order of the fields.
+    """
 
     main: Mapping[str, Any]
     """Attributes of the script's ``__main__``."""
     lines: Mapping[str, Sequence[tuple[int, str]]]
-    """Source lines of code that is sent by value: by file, pieces with their first line numbers."""
+    """Source of the code that is sent by value, as (first line number, text) pairs per file."""
     settings: Mapping[str, Any]
     sources: Sequence[ModuleSource]
-    """Modules that the script had imported come first, in its order."""
+    """The user's modules. Those that the script has imported come first, in import order."""
     changes: Mapping[str, Mapping[str, Any]]
-    """Changes by module (``changes.py``). Only stored pickles without ``state`` have any."""
+    """Changes per module (``changes.py``). Only used by old pickles that have no ``state``."""
     rest: Sequence[bytes] = ()
-    """Pickled dicts of the script's globals, if its functions look them up by name."""
+    """Pickled dicts of the script's globals, for functions that look up globals dynamically."""
     variables: Mapping[str, str | None] = {}
     is_private: bool = False
-    """Whether ``variables`` are the whole environment; see ``util/environment.py``."""
+    """Whether ``variables`` is the complete environment; see ``util/environment.py``."""
     installed: Mapping[str, Mapping[str, Any]] = {}
-    """Changes of installed modules."""
+    """The script's changes to installed modules, by module name."""
     state: Any = None
     """The state of the user's modules; see ``state.py``."""
     stand_ins: Mapping[str, str] = {}
-    """Packages that are imported in the place of others; see ``stand_ins.py``."""
+    """Maps import names to the packages that are imported instead; see ``stand_ins.py``."""
     import_sites: tuple[tuple[str, int], ...] = ()
-    """The modules and lines whose import has started the job, or a job that has led to it."""
+    """The (module, line) of each running import that started this job or a parent job."""
 
 
 def arrive(bundle: bytes) -> None:
-    """Load everything that a job's functions need, before they are unpickled. Pickles call this
-    function; it does nothing in other processes than workers, such as a client."""
+    """Load a pickled code bundle, so that the job's functions can be unpickled afterwards.
+
+    Called during unpickling. It does nothing outside a worker, for example in a client.
+    """
     if PROCESS.is_worker:
         _load_bundle(pickle.loads(bundle))
 
 
 def arrive_sharing(bundle: bytes) -> None:
-    """Do what :func:`arrive` does, for functions that share objects with the user's modules. Other
-    processes than workers get copies of these objects."""
+    """Like :func:`arrive`, but for functions that share objects with the user's modules.
+
+    Outside a worker, the functions get copies of the shared objects.
+    """
     if PROCESS.is_worker:
         arrive(bundle)
     else:
@@ -82,18 +88,18 @@ def arrive_sharing(bundle: bytes) -> None:
 
 
 def load_packed(packed: bytearray) -> Any:
-    """Load functions that come with large arrays (``buffers.py``). Pickles call this function."""
+    """Load functions that were packed with out-of-band buffers. Called during unpickling."""
     pickled, own_buffers = buffers.unpack(memoryview(packed))
     return pickle.loads(pickled, buffers=own_buffers)
 
 
 def get_shared_object(reference: Any) -> Any:
-    """Return an object of the state that has just arrived. Pickles call this function."""
+    """Return an object from the most recently loaded module state. Called during unpickling."""
     return PROCESS.restorer.shared(reference)
 
 
 def _prepare_process(bundle: CodeBundle) -> None:
-    """Do the steps that neither run the user's code nor unpickle the user's objects."""
+    """Run the setup steps that neither execute user code nor unpickle the user's objects."""
     main = types.ModuleType("__main__")
     vars(main).update(bundle.main)
     main.__spec__ = make_main_spec(bundle.sources)
@@ -101,7 +107,8 @@ def _prepare_process(bundle: CodeBundle) -> None:
     files = {source.name: source.file for source in bundle.sources}
     PROCESS.begin(main, files, is_private=bundle.is_private)
     PROCESS.variables = {} if bundle.is_private else bundle.variables
-    if (stamp := bundle.settings.get("folder")) is not None:  # earlier releases send none
+    # Bundles from earlier releases have no "folder" setting.
+    if (stamp := bundle.settings.get("folder")) is not None:
         _enter_folder(stamp)
     PROCESS.warning_filters = bundle.settings.get("warnings", ())
     PROCESS.generator_notes = bundle.settings.get("generators", ())
@@ -112,17 +119,18 @@ def _prepare_process(bundle: CodeBundle) -> None:
 
 
 def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
-    """Do the same for a further bundle, and return it without the parts that are here already."""
+    """Prepare for an additional bundle, and return it without the parts that are already loaded."""
     from map_reduce.pickling.log_settings import without_changed
 
     for source in bundle.sources:
-        if source.name in kept:  # a module without a file has only the values that were needed
+        # For a module without a file, earlier bundles sent only the values that they needed.
+        if source.name in kept:
             namespace = vars(sys.modules[source.name])
             for name in source.contents.keys() - namespace.keys():
                 namespace[name] = pickle.loads(source.contents[name])
     sources = [source for source in bundle.sources if source.name not in kept]
     PROCESS.files = {**PROCESS.files, **{source.name: source.file for source in sources}}
-    # Imports must not undo the settings of the initializer, or add the script's handlers again.
+    # The imports must not undo the initializer's settings or add the script's log handlers again.
     settings = {**bundle.settings, **process_settings.capture_settings()}
     settings["logging"] = bundle.settings["logging"] and without_changed(bundle.settings["logging"])
     installed = dict(
@@ -159,7 +167,8 @@ def _load_bundle(bundle: CodeBundle) -> None:
     if not PROCESS.adds_bundles:
         process_settings.prepare_django(bundle.settings)
     if bundle.sources:
-        if (added := bundle.installed.get("builtins")) is not None:  # modules can use these names
+        # Patch builtins first, because the modules can use the added names at import time.
+        if (added := bundle.installed.get("builtins")) is not None:
             changes.change_installed({"builtins": added})
         names = [source.name for source in bundle.sources if source.is_loaded]
         PROCESS.is_importing = True
@@ -203,7 +212,8 @@ def _load_bundle(bundle: CodeBundle) -> None:
 
 def _enter_folder(stamp: working_folder.FolderStamp) -> None:
     problem = working_folder.enter_folder(stamp)
-    if problem and PROCESS.node:  # a replay just stays in the folder of its command
+    # A replay has no node, and simply stays in the folder in which the command was run.
+    if problem and PROCESS.node:
         from map_reduce.pickling import relative_paths
 
         PROCESS.folder_problem, PROCESS.node_folder = problem, working_folder.current_folder()
@@ -211,19 +221,19 @@ def _enter_folder(stamp: working_folder.FolderStamp) -> None:
 
 
 class _InspectableUnpickler(pickle._Unpickler):
-    """An unpickler whose stack can be read after it has failed."""
+    """An unpickler whose stack can be inspected after a failure."""
 
     stack: list[Any]
     metastack: list[list[Any]]
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        return id if found in (arrive, arrive_sharing) else found  # that was done
+        # The bundle is already loaded, so replace the functions that load it with a no-op.
+        return id if found in (arrive, arrive_sharing) else found
 
 
 def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview] = ()) -> str:
-    """Return the name of the variable whose value does not unpickle here; "" if it is something
-    else that fails."""
+    """Return the name of the variable that fails to unpickle, or "" if no variable is at fault."""
     unpickler = _InspectableUnpickler(io.BytesIO(functions), buffers=own_buffers)
     try:
         unpickler.load()
@@ -249,10 +259,11 @@ def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview]
 
 
 def imported_packages(count: int) -> tuple[tuple[str, ...], dict[str, str | None]]:
-    """Return which modules this process has imported since it had ``count`` ones, without those
-    that came with the job, and the job's environment variables.
+    """Return the modules imported after the first ``count``, and the job's environment variables.
 
-    There are none if a module of the job hides one of this node, because packages can import it."""
+    Modules that were sent with the job are omitted. If one of them shadows a module on this node,
+    no modules are returned at all, because any package could have imported the shadowing module.
+    """
     names = [name for name in [*sys.modules][count:] if name not in PROCESS.files]
     stand_ins = installed_stand_ins()
     names = [name for name in names if name.partition(".")[0] not in stand_ins]
@@ -264,7 +275,7 @@ def imported_packages(count: int) -> tuple[tuple[str, ...], dict[str, str | None
 
 
 def _place_lines(pieces: Sequence[tuple[int, str]]) -> list[str]:
-    """Return the lines of a text in which each piece has its own line numbers."""
+    """Return a file's lines, with each source fragment at its original line number."""
     lines: list[str] = []
     for first, text in pieces:
         piece = text.splitlines(keepends=True)

@@ -1,12 +1,13 @@
 """Sends the results of one job to the functions of later jobs, as a read-only mapping.
 
-The script holds the bytes that the reduce tasks have written, and sends them with the functions.
-Workers look keys up in these bytes if they can (``native/lookup.h``), and otherwise make a dict.
-If the script reads the results, it makes the dict. From then on that dict is sent, because the
-script can have changed its values.
+The script holds the serialized output of the reduce tasks, and sends it with the functions. If
+possible, workers look up keys directly in these bytes (``native/lookup.h``). Otherwise they build a
+dict. If the script itself reads the results, it also builds a dict. From then on it sends that
+dict, because it might have modified the values.
 
-This is only for plain results. Objects have to be pickled anew: their bytes hold their classes,
-and the globals that these use, as they were in the earlier job.
+This works only for results that consist of built-in data. Other objects must be pickled again,
+because their bytes contain the earlier job's version of their classes and of the globals that
+those classes use.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _SEED_BYTES = 16
 
 
 class BroadcastDict(dict[Any, Any]):
-    """A broadcast that is a dict. Its ``get`` takes arguments by name, as that of the others."""
+    """A broadcast stored as a dict. As in other broadcasts, ``get`` accepts keyword arguments."""
 
     __slots__ = ()
 
@@ -34,7 +35,7 @@ class BroadcastDict(dict[Any, Any]):
 
 
 class Broadcast(Mapping[Any, Any]):
-    """The plain results of a job, as a mapping that is quick to pickle."""
+    """A mapping of a job's results (built-in data only) that is cheap to pickle."""
 
     def __init__(self, parts: Parts, job_id: str) -> None:
         whole = b"".join(data for data, _ in parts), sum(records for _, records in parts)
@@ -43,7 +44,7 @@ class Broadcast(Mapping[Any, Any]):
         self._lock = threading.Lock()
 
     def as_dict(self) -> dict[Any, Any]:
-        """Return the results, always in the same dict."""
+        """Return the results as a dict, which is built on first use and then cached."""
         with self._lock:
             if not isinstance(self._contents, dict):
                 self._contents = load_result_dict(self._contents, self._job_id)
@@ -90,7 +91,7 @@ class Broadcast(Mapping[Any, Any]):
 
 
 def load_broadcast(parts: Parts, job_id: str) -> Mapping[Any, Any]:
-    """Return the results in the form that is fastest here. The pickle of a broadcast calls this."""
+    """Return a job's results as the fastest available mapping. Called during unpickling."""
     if compiled is not None:
         with suppress(ValueError):
             return _indexed_broadcast_class()(parts, job_id)
@@ -103,8 +104,10 @@ def _indexed_broadcast_class() -> Callable[[Parts, str], Broadcast]:
     lookup: Any = compiled.Lookup
 
     class IndexedBroadcast(lookup, Broadcast):  # type: ignore[misc]
-        """A broadcast that looks keys up in its bytes. It makes its dict for other uses, and for
-        unusual keys."""
+        """A broadcast that looks up keys directly in the serialized results.
+
+        It falls back to building a dict for other operations, and for unusual keys.
+        """
 
         def __new__(cls, parts: Parts, job_id: str) -> Any:
             return lookup.__new__(cls, *parts[0], os.urandom(_SEED_BYTES))

@@ -1,15 +1,18 @@
 """Encodes a script's changes to installed packages, and applies them in a worker process.
 
-``shipping/monkeypatches.py`` finds the places that the script can have changed.
+``shipping/monkeypatches.py`` finds the attributes that the script might have changed.
 
-A *change* is one of four things: a plain value (a number, a text, True, None); ``bytes``, the
-pickle of any other object; for an object that does not pickle as a whole, a dict with the changes
-of those attributes that do; or :data:`DELETED`. So of a cache with a lock, the entries are sent,
-and the lock is the one that the import has made.
+A *change* has one of four forms:
 
-The script cannot know whether something has changed, so it sends every place that its code can set.
-Here, an object whose pickle is equal, byte by byte, stays. Other objects are changed in place if
-possible, because functions, classes and other modules can refer to them, too.
+- a plain value: a number, a string, a bool or None;
+- ``bytes``, which contain the pickle of any other object;
+- a dict of changes to the picklable attributes of an object that cannot be pickled as a whole. For
+  example, a cache with a lock gets the script's entries, but keeps the lock created on import;
+- :data:`DELETED`.
+
+The script cannot tell whether an attribute has changed, so it sends every attribute that its code
+can assign. The worker keeps its own object if the two pickles are identical. Otherwise it updates
+the object in place if possible, because functions, classes and other modules can refer to it too.
 """
 
 from __future__ import annotations
@@ -33,25 +36,26 @@ from map_reduce.util.user_warnings import warn
 _PLAIN_TYPES = frozenset((int, float, complex, str, bool, type(None)))
 
 
-_DEFINED_IN_PYTHON = 1 << 9  # Py_TPFLAGS_HEAPTYPE; this excludes functions
+# Py_TPFLAGS_HEAPTYPE. The type of functions does not have this flag.
+_DEFINED_IN_PYTHON = 1 << 9
 
 
 DELETED = b""
 
 
 DEPTH_MAX = 4
-"""Greatest depth at which attributes of attributes are sent one by one."""
+"""Maximum nesting depth at which an unpicklable object is sent attribute by attribute."""
 
 
 def encode_change(value: Any, dumps: Callable[[Any], bytes], owners: tuple[Any, ...] = ()) -> Any:
-    """Return the change for a value; NotImplemented if no part of it can be sent.
+    """Encode a value as a change, or return NotImplemented if no part of it can be sent.
 
     Args:
-        owners: the objects whose attributes led here. If an attribute refers back to one of them,
-            it does so after the import, too.
+        owners: the chain of objects that contain ``value``. An attribute that refers back to one
+            of them is omitted, because the import recreates that reference.
 
     Raises:
-        FunctionError: ``dumps`` found it too large.
+        FunctionError: ``dumps`` rejected the value as too large.
     """
     if type(value) in _PLAIN_TYPES:
         return value
@@ -72,7 +76,7 @@ def encode_change(value: Any, dumps: Callable[[Any], bytes], owners: tuple[Any, 
 
 
 def has_plain_state(value: Any) -> bool:
-    """Whether an object consists only of its attributes."""
+    """Return whether an object's entire state consists of its attributes."""
     kind = type(value)
     own = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
     return (
@@ -85,7 +89,7 @@ def has_plain_state(value: Any) -> bool:
 
 
 def apply(owner: Any, changes: Mapping[str, Any]) -> None:
-    """Apply the changes to the attributes of a module, a class or an object."""
+    """Apply changes to the attributes of a module, class or instance."""
     for name, change in changes.items():
         current = getattr(owner, name, NotImplemented)
         if change == DELETED:
@@ -106,7 +110,7 @@ def apply(owner: Any, changes: Mapping[str, Any]) -> None:
 
 
 def _apply_to_value(current: Any, change: Any) -> Any:
-    """Return the value that replaces ``current``."""
+    """Apply a change to ``current``, and return the attribute's new value."""
     if isinstance(change, dict):
         if hasattr(current, "__dict__") or hasattr(current, "__slots__"):
             apply(current, change)
@@ -120,7 +124,7 @@ def _apply_to_value(current: Any, change: Any) -> Any:
 
 
 def _update_in_place(current: Any, value: Any) -> Any:
-    """Return ``current`` with the contents of ``value``, or ``value`` if that is impossible."""
+    """Copy the contents of ``value`` into ``current`` and return it, or else return ``value``."""
     if type(current) is not type(value) or current is value:
         return value
     if type(current) in (list, bytearray):
@@ -140,17 +144,18 @@ def _update_in_place(current: Any, value: Any) -> Any:
 
 
 class _PickleMismatch(Exception):
-    """A pickle differs from the expected one."""
+    """Raised when a pickle differs from the expected bytes."""
 
 
 class _ComparingFile(io.RawIOBase):
-    """A file that accepts only the expected bytes."""
+    """A write-only file that raises as soon as its data differs from the expected bytes."""
 
     def __init__(self, expected: bytes) -> None:
         self._left = memoryview(expected)
 
     def write(self, data: Any) -> int:
-        data = memoryview(data).cast("B")  # large arrays come as buffers
+        # Pickle passes large arrays as buffers instead of bytes.
+        data = memoryview(data).cast("B")
         size = len(data)
         if self._left[:size] != data:
             raise _PickleMismatch
@@ -175,8 +180,10 @@ def _pickles_to(value: Any, expected: bytes) -> bool:
 
 
 def change_installed(changed: Mapping[str, Mapping[str, Any]]) -> None:
-    """Apply these changes to the modules of these names."""
-    if changed:  # loading a change can need this module, which imports some that are changed
+    """Apply the changes for each installed module as soon as that module is imported."""
+    # Import cloudpickle first. Unpickling a change can require it, and it imports some of the
+    # modules that are being changed.
+    if changed:
         cloudpickle_internals.load_cloudpickle()
     when_imported({name: partial(_apply_or_warn, changes) for name, changes in changed.items()})
 

@@ -1,11 +1,12 @@
-"""Pickles a class by value, and makes it again from that pickle.
+"""Pickles classes by value, and recreates them from such pickles.
 
-The script has run its class statements, with all that its own metaclasses and
-``__init_subclass__`` did then: they registered the class, checked it, or changed it. The pickle
-has the outcome. So this code does not run again when the class is made elsewhere: it would
-register the class twice, and miss the body and the arguments of the class statement. Code of
-installed packages does run, because these are imported anew in each process and have to learn
-of the class.
+When the script ran a class statement, the user's metaclasses and ``__init_subclass__`` hooks may
+have registered, validated or modified the class. The pickle contains the result. These hooks
+therefore do not run again when the class is recreated: they would register it twice, and would not
+receive the body and the arguments of the class statement.
+
+The hooks of installed packages do run. Each process imports these packages afresh, so they have to
+be notified of the class.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ PLAIN_METACLASSES = (type, abc.ABCMeta, type(typing.Protocol))
 
 
 _TYPED_DICT_META = type(typing.TypedDict("_", {}))  # type: ignore[operator]
-"""All that this metaclass does is in the attributes."""
+"""The metaclass of ``TypedDict``. Its whole effect is captured in the class attributes."""
 
 
 _ENUM_INTERNALS = ("_member_names_", "_member_map_", "_member_type_", "_value2member_map_")
@@ -41,21 +42,21 @@ _SUBCLASS_HOOK_LOCK = threading.RLock()
 
 
 class ClassOrigin(NamedTuple):
-    """How a class is made."""
+    """The metaclass and subclass hook that are involved in creating a class."""
 
     metaclass: Any
     installed: Any
-    """The nearest ancestor of the metaclass that is not the user's own code, such as ``type``."""
+    """The first class in the metaclass's MRO that is not user code, such as ``type``."""
     hook_base: type | None
-    """The base whose ``__init_subclass__`` is the user's own, and must not run."""
+    """The base class with a user-defined ``__init_subclass__``, which must not run again."""
 
 
 class EnumMember:
-    """A member of an enumeration.
+    """The data needed to recreate one member of an enum.
 
     Args:
-        layout: the built-in type whose value the member is, such as ``str``, or ``object``.
-        arguments: the arguments for ``layout.__new__``, after the class.
+        layout: the built-in type that the member is an instance of, such as ``str`` or ``object``.
+        arguments: the arguments that follow the class in the call to ``layout.__new__``.
     """
 
     def __init__(self, layout: Any, arguments: tuple[Any, ...], value: Any) -> None:
@@ -65,8 +66,11 @@ class EnumMember:
 
 
 def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict[str, Any]]:
-    """Return the function that makes the class, its arguments, the class's attributes, and what
-    :func:`set_state` needs besides them."""
+    """Split a class into the parts that are needed to pickle it by value.
+
+    Returns a factory function, its arguments, the class attributes, and additional data for
+    :func:`set_state`.
+    """
     kind = type(value)
     installed = next(
         base for base in kind.__mro__ if not is_user_class(base) and base is not _TYPED_DICT_META
@@ -84,7 +88,8 @@ def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict
         return make_by_package, arguments, attributes, {}
     _, name, _, body, identifier, *_ = arguments
     if "__orig_bases__" in vars(value):
-        body["__orig_bases__"] = attributes["__orig_bases__"]  # Generic looks at them
+        # typing.Generic reads __orig_bases__ while the class is being created.
+        body["__orig_bases__"] = attributes["__orig_bases__"]
     if installed in PLAIN_METACLASSES and "__slots__" in vars(value):
         body["__slots__"] = _slots(value)
         for slot in body["__slots__"]:
@@ -94,7 +99,7 @@ def reduce_class(value: Any) -> tuple[Any, tuple[Any, ...], dict[str, Any], dict
 
 
 def is_sqlalchemy_model(value: Any) -> bool:
-    """Whether this is a model of SQLAlchemy, which has to learn of it from its class statement."""
+    """Return whether a class is a SQLAlchemy model, which requires a real class statement."""
     registry = get_static_attribute(value, "registry") or get_static_attribute(
         value, "_sa_registry"
     )
@@ -102,12 +107,15 @@ def is_sqlalchemy_model(value: Any) -> bool:
 
 
 def reduce_derived_class(value: Any) -> tuple[Any, tuple[Any, ...]] | None:
-    """Return how to make a class that its library makes of other types, such as ``Page[int]`` from
-    a generic model of pydantic; None for other classes."""
+    """Reduce a class that a library derives from other types, or return None for other classes.
+
+    An example is ``Page[int]``, where ``Page`` is a generic pydantic model.
+    """
     generic = vars(value).get("__pydantic_generic_metadata__")
     if generic and generic["origin"] is not None:
         return operator.getitem, (generic["origin"], generic["args"])
-    if issubclass(value, type) and not is_user_class(value):  # C code keeps it to itself
+    # C extensions do not always export their metaclasses, so reach it through one of its classes.
+    if issubclass(value, type) and not is_user_class(value):
         members = [*vars(sys.modules[value.__module__]).values()]
         return next(((type, (member,)) for member in members if type(member) is value), None)
     if (ctypes := sys.modules.get("ctypes")) is None:
@@ -125,7 +133,7 @@ def _base_with_subclass_hook(value: type) -> type | None:
 
 
 def _slots(value: type) -> tuple[str, ...]:
-    """Return the slots that the class itself adds, by the names that its attributes have."""
+    """Return the slots that a class adds to its bases, with private names in mangled form."""
     return tuple(
         name
         for name, attribute in vars(value).items()
@@ -141,7 +149,7 @@ def make_class(
     identifier: str,
     _: None,
 ) -> type:
-    """Return a class without its state; the same one for the same identifier."""
+    """Create a class without its attributes, or return the class that has this identifier."""
     namespace = ClassOrigin(*origin).installed.__prepare__(name, bases)
     namespace.update({sys.intern(key): value for key, value in body.items()})
     cls: type = aliases.track_class(
@@ -151,7 +159,7 @@ def make_class(
 
 
 def make_by_package(metaclass: Any, name: str, *arguments: Any) -> type:
-    """Return a class without its state, of a metaclass from an installed package."""
+    """Like :func:`make_class`, but for a class whose metaclass is from an installed package."""
     bases, body, identifier, _ = arguments
     try:
         cls: type = aliases.track_class(
@@ -178,9 +186,10 @@ def _create_class(
 
 @contextlib.contextmanager
 def _suppress_subclass_hook(hook_base: type | None) -> Iterator[None]:
-    """Keep a class from learning of the subclasses that this thread makes."""
+    """Disable ``hook_base.__init_subclass__`` for subclasses created by the current thread."""
     hook = None if hook_base is None else vars(hook_base).get("__init_subclass__")
-    if hook is None:  # also if the class has no state yet
+    # The hook is also missing if the base class's attributes have not been set yet.
+    if hook is None:
         yield
         return
     thread = threading.get_ident()
@@ -198,16 +207,18 @@ def _suppress_subclass_hook(hook_base: type | None) -> Iterator[None]:
 
 
 def set_state(cls: Any, definition: tuple[dict[str, Any], dict[str, Any]]) -> None:
-    """Set the class's attributes, and those of an enumeration's members."""
+    """Set the attributes of a recreated class and, for an enum, of its members."""
     attributes, extra = definition
     installed = extra.get("installed")
-    if installed is None:  # pickled by version 0.1.0
+    # Pickles from version 0.1.0 have no "installed" entry.
+    if installed is None:
         cloudpickle_internals.set_class_state(cls, definition)
         return
     for name, attribute in attributes.items():
         if name != "_abc_impl":
             installed.__setattr__(cls, name, attribute)
-    if "__firstlineno__" in attributes:  # other attributes remove it
+    # Set __firstlineno__ last, because setting other attributes can remove it.
+    if "__firstlineno__" in attributes:
         installed.__setattr__(cls, "__firstlineno__", attributes["__firstlineno__"])
     for subclass in attributes.get("_abc_impl", ()):
         abc.ABCMeta.register(cls, subclass)
@@ -236,14 +247,14 @@ def _reduce_enum(
 
 
 def _layout(kind: type) -> Any:
-    """Return the nearest type with a ``__new__`` that is not the user's own."""
+    """Return the first class in the MRO that defines ``__new__`` and is not user code."""
     return next(
         base for base in kind.__mro__ if "__new__" in vars(base) and not is_user_class(base)
     )
 
 
 def _member_arguments(member: Any, layout: Any) -> tuple[Any, ...]:
-    """Return the arguments with which ``layout.__new__`` makes an object equal to the member."""
+    """Return the arguments for ``layout.__new__`` that recreate an enum member's value."""
     if layout is object:
         return ()
     if hasattr(layout, "__getnewargs__"):
@@ -259,17 +270,18 @@ def make_enum(
     identifier: str,
     _: None,
 ) -> type:
-    """Return an enumeration with its members, but without its other attributes."""
+    """Create an enum with its members, but without its other attributes."""
 
     def __new__(cls: type, member: Any) -> Any:
-        if isinstance(member, tuple):  # in an enumeration of tuples
+        # An enum that derives from tuple wraps the argument in a tuple.
+        if isinstance(member, tuple):
             (member,) = member
         created = member.layout.__new__(cls, *member.arguments)
         created._value_ = member.value
         return created
 
     def __init__(self: Any, *_: Any) -> None:
-        """Keep the user's own ``__init__`` from running again."""
+        """Do nothing, so that the user's ``__init__`` does not run a second time."""
 
     namespace = ClassOrigin(*origin).installed.__prepare__(name, bases)
     namespace["__new__"], namespace["__init__"] = __new__, __init__

@@ -1,10 +1,10 @@
-"""Wraps the private names of cloudpickle. No other module uses them.
+"""Wraps cloudpickle's private API. No other module may use that API directly.
 
-They can change with any version, so ``pyproject.toml`` has an upper bound. Before you raise it, run
-``tests/pickling`` and ``tests/shipping`` with the oldest and the newest version that it allows.
+The API can change in any release, so ``pyproject.toml`` sets an upper bound. Before you raise the
+bound, run ``tests/pickling`` and ``tests/shipping`` with the oldest and newest allowed versions.
 
-cloudpickle *tracks* the classes and type variables that it sends by value: each has an identifier,
-and a process makes only one object for each identifier.
+cloudpickle *tracks* the classes and type variables that it pickles by value: each has an
+identifier, and a process creates only one object per identifier.
 """
 
 from __future__ import annotations
@@ -16,20 +16,22 @@ from typing import Any
 
 
 def load_cloudpickle() -> Any:
-    """Import the module with the private names. That takes longer than a small job needs to send
-    plain functions, so it happens on first use."""
+    """Import and return cloudpickle's implementation module.
+
+    The import is lazy because it takes longer than pickling the plain functions of a small job.
+    """
     from cloudpickle import cloudpickle
 
     return cloudpickle
 
 
 def identifier_for(value: Any) -> str:
-    """Return the identifier of a class or type variable, and track it if it has none."""
+    """Return the tracking identifier of a class or type variable, assigning one if necessary."""
     return str(load_cloudpickle()._get_or_create_tracker_id(value))
 
 
 def suggest_identifier(cls: type, identifier: str) -> None:
-    """Give a class this identifier, unless it has one."""
+    """Assign a tracking identifier to a class, unless it already has one."""
     cloudpickle = load_cloudpickle()
     with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         if cls not in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS:
@@ -38,17 +40,18 @@ def suggest_identifier(cls: type, identifier: str) -> None:
 
 
 def find_or_track(identifier: str | None, value: Any) -> Any:
-    """Return the object that has this identifier. If there is none, ``value`` gets it."""
+    """Return the object tracked under ``identifier``. If there is none, track and return
+    ``value``."""
     return load_cloudpickle()._lookup_class_or_track(identifier, value)
 
 
 def find_tracked(identifier: str) -> Any:
-    """Return the object that has this identifier, or None."""
+    """Return the object tracked under ``identifier``, or None."""
     return load_cloudpickle()._DYNAMIC_CLASS_TRACKER_BY_ID.get(identifier)
 
 
 def list_tracked() -> list[Any]:
-    """Return all tracked objects, without importing cloudpickle for that."""
+    """Return all objects that cloudpickle tracks, without triggering its import."""
     if "cloudpickle" not in sys.modules:
         return []
     with load_cloudpickle()._DYNAMIC_CLASS_TRACKER_LOCK:
@@ -56,7 +59,7 @@ def list_tracked() -> list[Any]:
 
 
 def find_lasting_classes() -> set[type]:
-    """Return the tracked classes, except those of which a function makes one in each call."""
+    """Return the tracked classes that were not defined inside a function."""
     return {
         cls
         for cls in list_tracked()
@@ -65,37 +68,37 @@ def find_lasting_classes() -> set[type]:
 
 
 def is_builtin_type(cls: type) -> bool:
-    """Whether this is a type of the interpreter, which no module may have under its own name."""
+    """Return whether a class is built into the interpreter. Such types may not be importable."""
     return cls in load_cloudpickle()._BUILTIN_TYPE_NAMES or cls.__module__ == "builtins"
 
 
 def reduce_class_plainly(cls: type) -> Any:
-    """Reduce a class as cloudpickle does, without the rules of this library."""
+    """Reduce a class exactly as cloudpickle would, without this library's extensions."""
     return load_cloudpickle()._class_reduce(cls)
 
 
 def take_class_apart(cls: type) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments that make the empty class, and its attributes.
+    """Return the arguments that create a skeleton of the class, and the class attributes.
 
-    The arguments are the metaclass, the name, the bases, the body, the identifier and a spare one.
+    The arguments are the metaclass, name, bases, body and identifier, plus an unused one.
     """
     _, arguments, (attributes, _), *_ = load_cloudpickle()._dynamic_class_reduce(cls)
     return arguments, attributes
 
 
 def get_class_attributes(cls: type) -> dict[str, Any]:
-    """Return the attributes that a class does not inherit, and that can be set."""
+    """Return the attributes of a class that are assignable and not inherited."""
     attributes: dict[str, Any] = load_cloudpickle()._class_getstate(cls)[0]
     return attributes
 
 
 def get_written_bases(cls: type) -> tuple[Any, ...]:
-    """Return the bases as the class statement has them, such as ``Generic[T]``."""
+    """Return a class's bases as written in its class statement, such as ``Generic[T]``."""
     return tuple(load_cloudpickle()._get_bases(cls))
 
 
 def make_empty_class(metaclass: Any, name: str, bases: Any, body: Any) -> Any:
-    """Make a class that is not tracked, and that gets its attributes later."""
+    """Create an untracked skeleton class, whose attributes are set later."""
     return load_cloudpickle()._make_skeleton_class(metaclass, name, bases, body, None, None)
 
 
@@ -108,26 +111,26 @@ def reduce_code(code: types.CodeType) -> Any:
 
 
 def find_type_reducer(kind: Any) -> Callable[[Any], Any] | None:
-    """Return cloudpickle's function for objects of this type, if it has one."""
+    """Return cloudpickle's reducer for a type, or None."""
     reducer: Callable[[Any], Any] | None = load_cloudpickle().Pickler._dispatch_table.get(kind)
     return reducer
 
 
 def search_modules(value: Any, name: str | None) -> tuple[types.ModuleType, str] | None:
-    """Return the module that has an object which does not name it, and the object's name there."""
+    """Search the loaded modules for an object. Return its module and name, or None."""
     place: tuple[types.ModuleType, str] | None
     place = load_cloudpickle()._lookup_module_and_qualname(value, name)
     return place
 
 
 def is_sent_by_value(module: types.ModuleType) -> bool:
-    """Whether the script has called ``cloudpickle.register_pickle_by_value`` for the module."""
+    """Return whether a module was passed to ``cloudpickle.register_pickle_by_value``."""
     return "cloudpickle" in sys.modules and bool(
         load_cloudpickle()._is_registered_pickle_by_value(module)
     )
 
 
 def used_submodules(code: types.CodeType, uses: Sequence[Any]) -> list[types.ModuleType]:
-    """Return the modules that the code reaches as attributes of the packages that it uses."""
+    """Return the submodules that ``code`` accesses as attributes of the packages in ``uses``."""
     packages = [item for item in uses if isinstance(item, types.ModuleType)]
     return load_cloudpickle()._find_imported_submodules(code, packages) if packages else []

@@ -1,4 +1,4 @@
-"""Compares variables of an installed command with what the import has made of them in a worker.
+"""Warns if a variable of an installed command has different values in the script and a worker.
 
 ``shipping/commands.py`` selects the variables. Only their digests are sent.
 """
@@ -23,33 +23,40 @@ from map_reduce.pickling.import_hooks import when_imported
 from map_reduce.util.user_warnings import warn
 
 ENTRIES_MAX = 1000
-"""For a larger value, only this many parts and the lengths of its containers are compared."""
+"""Maximum number of elements compared per value. Beyond it, only container lengths count."""
 
 _LEVELS_MAX = 5
 
 _VALUE_MODULES = frozenset(
     ("datetime", "decimal", "fractions", "pathlib", "re", "uuid", "zoneinfo")
 )
-"""The objects of these modules show their values in their ``repr``."""
+"""Modules whose objects are fully described by their ``repr``."""
 
 _NAMESPACES = ("Namespace", "SimpleNamespace", "ConfigParser")
 
 Digests = Mapping[str, Mapping[tuple[str, ...], int]]
-"""By module, the digests of variables by the names that lead to them."""
+"""Maps each module name to the digests of its variables, keyed by attribute path."""
 
 
 def digest_state(value: Any, package: str) -> int:
-    """Return a digest that is equal in all processes. It covers plain data and the objects of this
-    package; of other objects, only their type."""
+    """Return a digest of a value that is the same in every process.
+
+    The digest covers built-in data and instances of the classes in ``package``. For other objects,
+    it covers only the type.
+    """
     parts = itertools.islice(_describe(value, package, _LEVELS_MAX), ENTRIES_MAX)
     return zlib.crc32("\0".join(parts).encode("utf-8", "surrogatepass"))
 
 
 def digest_variable(value: Any, package: str) -> int:
-    """Return the digest that a worker compares with the script's. It only decides on a warning."""
-    if type(value) is re.Pattern:  # one that is joined from a set has another order in each process
+    """Return a digest for comparing a variable across processes. A mismatch causes only a
+    warning."""
+    # A pattern that was joined from a set has a different order in each process, so ignore the
+    # order of its characters.
+    if type(value) is re.Pattern:
         value = value.flags, sorted(value.pattern)
-    elif type(value) is str and "(?" in value and "|" in value:  # such a pattern, not yet compiled
+    elif type(value) is str and "(?" in value and "|" in value:
+        # This looks like the source of such a pattern.
         value = sorted(value)
     return digest_state(value, package)
 
@@ -69,7 +76,8 @@ def _describe(value: Any, package: str, levels: int) -> Iterator[str]:
         yield str(value._name_)
     elif issubclass(kind, type | types.FunctionType):
         yield value.__qualname__
-    elif issubclass(kind, set | frozenset):  # their order differs between processes
+    elif issubclass(kind, set | frozenset):
+        # The iteration order of a set differs between processes, so sort the members.
         members = value if levels and len(value) <= ENTRIES_MAX else ()
         yield str(len(value))
         yield from sorted("".join(_describe(member, package, 0)) for member in members)
@@ -83,13 +91,14 @@ def _describe(value: Any, package: str, levels: int) -> Iterator[str]:
 
 
 def change_and_compare(changes: Mapping[str, Mapping[str, Any]], digests: Digests) -> None:
-    """Apply the changes of installed modules, and warn of each variable that still differs from the
-    script's once its module is imported."""
+    """Patch installed modules, and after each import warn about variables that still differ."""
     changed = {name.partition(".")[0] for name in changes}
     for name in digests:
-        # As in the script, default arguments and copies get their values before the change.
+        # Import before patching, so that default arguments and copies get the unpatched values, as
+        # they did in the script.
         if name.partition(".")[0] in changed:
-            with contextlib.suppress(ImportError):  # a function that needs the module reports it
+            # If the import fails, any function that needs the module reports the error.
+            with contextlib.suppress(ImportError):
                 importlib.import_module(name)
     change_installed(changes)
     when_imported({name: partial(_compare, variables) for name, variables in digests.items()})
@@ -106,7 +115,7 @@ def _compare(variables: Mapping[tuple[str, ...], int], module: types.ModuleType)
 
 
 def warn_of_difference(path: tuple[str, ...]) -> None:
-    """Warn that workers lack the script's value of a variable, given by its module and names."""
+    """Warn that a variable, given as (module, *attributes), has a different value in workers."""
     warn(
         f"{'.'.join(path)} has a different value in the workers than in your program, because "
         f"{path[0].partition('.')[0]} is installed and workers import it afresh. If your function "

@@ -6,4 +6,4 @@ STREAM_PATHS = (
     *("/dev/stdout", "/dev/stderr"),
     *("/dev/fd/1", "/dev/fd/2", "/proc/self/fd/1", "/proc/self/fd/2"),
 )
-"""Workers look for these in the pickled functions (``workers/stream_pipes.py``)."""
+"""Standard stream paths that workers search for in pickles (``workers/stream_pipes.py``)."""

@@ -1,4 +1,4 @@
-"""Pickles the objects of :mod:`ctypes`, which refer to the memory of one process."""
+"""Pickles :mod:`ctypes` objects, which contain pointers that are valid in only one process."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 
 from map_reduce.pickling.introspection import get_static_attribute
 
-_USE_ERRNO = 8  # as in ctypes
+_USE_ERRNO = 8  # ctypes._FUNCFLAG_USE_ERRNO
 
 
 def reduce_ctypes_type(value: Any, ctypes: Any) -> tuple[Any, tuple[Any, ...]] | None:
-    """Return how to make a type that ctypes derives from others, such as an array; else None."""
+    """Reduce a derived ctypes type, such as an array or pointer type. Return None for others."""
     if value.__bases__ == (ctypes.Array,) and value.__name__.endswith(f"_Array_{value._length_}"):
         return operator.mul, (value._type_, value._length_)
     if value.__bases__ == (ctypes._Pointer,) and value.__name__.startswith("LP_"):
@@ -28,8 +28,7 @@ def reduce_ctypes_type(value: Any, ctypes: Any) -> tuple[Any, tuple[Any, ...]] |
 
 
 def reduce_library(value: Any) -> tuple[Any, ...]:
-    """Return how to load this library of ctypes again, with the signatures that the script has set
-    for its functions."""
+    """Reduce a ctypes library, including the function signatures that the script has declared."""
     flags = value._FuncPtr._flags_
     functions = [function for function in vars(value).values() if type(function) is value._FuncPtr]
     signatures = {function.__name__: _get_signature(function) for function in functions}
@@ -38,7 +37,7 @@ def reduce_library(value: Any) -> tuple[Any, ...]:
 
 
 def reduce_foreign_function(value: Any) -> tuple[Any, ...]:
-    """Return how to find this function of a library again."""
+    """Reduce a ctypes foreign function to its library, name and signature."""
     (library,) = value._objects.values()
     return getattr, (library, value.__name__), _get_signature(value), None, None, set_signature
 
@@ -48,26 +47,28 @@ def _get_signature(function: Any) -> tuple[Any, ...]:
 
 
 def make_library(kind: Any, name: str | None, use_errno: bool) -> Any:
-    """Load a library of ctypes."""
+    """Load a shared library with ctypes."""
     return kind(name, use_errno=use_errno)
 
 
 def fill_library(library: Any, signatures: Mapping[str, tuple[Any, ...]]) -> None:
-    """Set the types of the library's functions, by name."""
+    """Set the signatures of a ctypes library's functions, given by function name."""
     for name, signature in signatures.items():
         set_signature(getattr(library, name), signature)
 
 
 def set_signature(function: Any, signature: tuple[Any, ...]) -> None:
-    """Set what the function takes and returns."""
+    """Set the ``argtypes``, ``restype`` and ``errcheck`` of a ctypes function."""
     function.argtypes, function.restype, check = signature
     if check is not None:
         function.errcheck = check
 
 
 def order_structure_attributes(attributes: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a structure of ctypes without the descriptors that its fields make.
-    The fields are last, because the others say how to lay them out."""
+    """Return a ctypes structure's class attributes without the generated field descriptors.
+
+    ``_fields_`` comes last, because other attributes determine the layout of the fields.
+    """
     kept = {k: value for k, value in attributes.items() if type(value).__name__ != "CField"}
     fields = kept.pop("_fields_")
     return {**kept, "_fields_": fields}

@@ -1,10 +1,11 @@
-"""Gives workers the settings that Django has in the script.
+"""Copies the script's Django configuration to the workers.
 
-A worker reads the settings module again, and then gets what the script has changed since: settings,
+A worker imports the settings module itself, and then applies the script's later changes: settings,
 the active language and time zone, and the databases of a test run. On a cluster, the settings
-module can give each node its own values, so only assigned settings are sent, and no secrets.
+module can produce different values on each node. So only explicitly assigned settings are sent
+there, and secrets are omitted.
 
-During tests, a worker either uses the test's database or fails when it connects.
+During tests, a worker either uses the test database or fails when it tries to connect.
 """
 
 from __future__ import annotations
@@ -35,21 +36,23 @@ _ADDRESS_KEYS = ("ENGINE", "NAME", "HOST", "PORT", "USER")
 
 
 class Changes(NamedTuple):
-    """How Django differs in the script from a process that has only read the settings."""
+    """The differences between the script's Django state and a freshly loaded settings module."""
 
     settings: Mapping[str, Any]
     active: Mapping[str, Any]
-    """The result of :func:`find_active`, encoded."""
+    """The active language and time zone (:func:`find_active`), encoded for sending."""
     test_databases: Mapping[str, Mapping[str, str]]
-    """The address of each database of a test run, by its alias."""
+    """The connection parameters of each test database, by alias."""
     unreachable: Mapping[str, str]
-    """Why workers cannot use a database of a test run, by its alias."""
+    """Maps the alias of each test database that workers cannot use to the reason."""
 
 
 def capture_setup(dumps: Dumps) -> tuple[str, dict[str, Any], bool] | None:
-    """Return the name of the settings module, the settings that are not from a module, and whether
-    the applications are set up; None if Django has no settings yet. Keys of the cache depend on the
-    form of this result."""
+    """Return the data needed to set up Django, or None if Django is not configured yet.
+
+    The result consists of the settings module's name, the settings that do not come from a module,
+    and whether the apps are loaded. Cache keys depend on its format.
+    """
     settings = _get_settings()
     if settings is None:
         return None
@@ -62,14 +65,15 @@ def capture_setup(dumps: Dumps) -> tuple[str, dict[str, Any], bool] | None:
 
 
 def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
-    """Return what the script has changed.
+    """Return the script's changes to Django's settings, language, time zone and databases.
 
     Args:
-        private: whether only the user's own workers on this machine get the result.
+        private: whether the result is sent only to the user's own workers on this machine.
     """
     settings = _get_settings()
     values = find_assigned()
-    if private:  # nothing shows whether a list or a dict was changed in place
+    if private:
+        # In-place changes to lists and dicts cannot be detected, so send all of them.
         values |= find_containers()
     else:
         values = {name: value for name, value in values.items() if not _has_secret(name, value)}
@@ -88,7 +92,7 @@ def capture_changes(dumps: Dumps, *, private: bool) -> Changes:
 
 
 def find_assigned() -> dict[str, Any]:
-    """Return the settings that were assigned after the settings module was read."""
+    """Return the Django settings that were assigned after the settings module was loaded."""
     holder, overrides = _split_overrides(_get_settings())
     module = sys.modules.get(get_module_name())
     if module is None:
@@ -103,7 +107,7 @@ def find_assigned() -> dict[str, Any]:
 
 
 def find_containers() -> dict[str, Any]:
-    """Return the settings that are lists or dicts of plain data, without overridden ones."""
+    """Return the Django settings that are lists or dicts of plain data and are not overridden."""
     holder, overrides = _split_overrides(_get_settings())
     return {
         name: value
@@ -114,14 +118,14 @@ def find_containers() -> dict[str, Any]:
 
 
 def read_containers(module: str) -> dict[str, Any]:
-    """Read a settings module in a new process, and return its lists and dicts."""
+    """Load a settings module and return its lists and dicts. Must run in a fresh process."""
     os.environ["DJANGO_SETTINGS_MODULE"] = module
     importlib.import_module("django.conf").settings._setup()
     return find_containers()
 
 
 def find_active() -> dict[str, Any]:
-    """Return the language and the time zone of this thread, unless they are the default ones."""
+    """Return the current thread's Django language and time zone, omitting default values."""
     settings = _get_settings()
     active = {}
     if (translations := sys.modules.get(_TRANSLATIONS)) is not None:
@@ -136,7 +140,7 @@ def find_active() -> dict[str, Any]:
 
 
 def get_module_name() -> str:
-    """Return the name of the settings module; "" after ``settings.configure``."""
+    """Return the name of Django's settings module, or "" if ``settings.configure`` was used."""
     return getattr(_split_overrides(_get_settings())[0], "SETTINGS_MODULE", None) or ""
 
 
@@ -146,8 +150,10 @@ def _get_settings() -> Any:
 
 
 def _split_overrides(settings: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the object that has the values of the settings module, and the values that
-    ``configure`` and ``override_settings`` have put over them."""
+    """Return Django's underlying settings object, and the overrides that are layered on top.
+
+    The overrides come from ``configure`` and ``override_settings``.
+    """
     holder = settings._wrapped
     values: dict[str, Any] = {}
     while hasattr(holder, "default_settings"):
@@ -163,7 +169,7 @@ def _is_same(first: Any, second: Any) -> bool:
 
 
 def _is_data(value: Any) -> bool:
-    """Whether a copy of the value is as good as the value itself."""
+    """Return whether a value is plain data, which a copy can safely replace."""
     if type(value) is dict:
         return all(map(_is_data, value.items()))
     if type(value) in (list, tuple):
@@ -182,19 +188,21 @@ def _has_secret(name: Any, value: Any) -> bool:
 
 
 def _is_testing() -> bool:
-    """Whether Django's test runner or pytest-django has set up its test environment."""
+    """Return whether Django's test runner or pytest-django has set up a test environment."""
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 def _explain_unreachable(alias: str, address: Mapping[str, str]) -> str:
-    """Return why workers cannot use this database as the running test does; "" if they can."""
+    """Return the reason why workers cannot use a test database, or "" if they can."""
     connection: Any = getattr(sys.modules["django.db"].connections._connections, alias, None)
     ensure_connection = sys.modules[_CONNECTIONS].BaseDatabaseWrapper.ensure_connection
+    # Django and pytest-django each block queries in their own way. If they do, the settings can
+    # still point to the production database.
     if (
         type(getattr(connection, "connect", None)).__name__ == "_DatabaseFailure"
-        or getattr(ensure_connection, "__name__", "") == "_blocking_wrapper"  # of pytest-django
+        or getattr(ensure_connection, "__name__", "") == "_blocking_wrapper"
     ):
-        return "this test does not allow queries to it"  # so it can still be the real one
+        return "this test does not allow queries to it"
     name = address.get("NAME", "")
     if _is_sqlite(address) and (name == ":memory:" or "mode=memory" in name):
         return "it is in the memory of the test's process"
@@ -210,7 +218,7 @@ def _is_sqlite(address: Mapping[str, str]) -> bool:
 def set_up(
     setup: tuple[str, Mapping[str, Any], bool], changes: Changes | None, django: types.ModuleType
 ) -> None:
-    """Set up Django in a worker. Pickles of earlier releases have no ``changes``."""
+    """Set up Django in a worker. ``changes`` is None in pickles from earlier releases."""
     module, values, is_set_up = setup
     settings = importlib.import_module("django.conf").settings
     if module:
@@ -232,7 +240,7 @@ def set_up(
 
 
 def _use_test_databases(changes: Changes, connections: Any) -> None:
-    """Let each connection go to the test's database or fail, whatever the node's settings are."""
+    """Patch Django to connect to the test databases or fail, regardless of the node's settings."""
     connect = connections.BaseDatabaseWrapper.connect
 
     def connect_to_test_database(self: Any) -> None:
@@ -256,7 +264,10 @@ def _use_test_databases(changes: Changes, connections: Any) -> None:
 
 
 def _explain_missing_file(address: Mapping[str, str]) -> str:
-    """SQLite would create an empty database instead of a missing one."""
+    """Return an error message if a SQLite database file is missing, or "" otherwise.
+
+    Without this check, SQLite would silently create an empty database.
+    """
     name = address.get("NAME", "")
     is_missing = _is_sqlite(address) and not name.startswith("file:") and not os.path.exists(name)
     return f"this node does not see its file {name}" if is_missing else ""
@@ -276,8 +287,7 @@ def _activate(active: Mapping[str, Any], settings: Any) -> None:
 
 
 def _share_among_threads(local: Any, get_default: Callable[[], Any]) -> Any:
-    """Return a replacement for one of Django's thread-local variables, in which every thread and
-    task begins with the value that this thread has."""
+    """Return a Django thread-local in which all threads and tasks inherit this thread's value."""
     first = local.value
 
     class InheritedLocal(type(local)):  # type: ignore[misc]

@@ -1,9 +1,9 @@
-"""Pickles exceptions of user code for the script.
+"""Pickles the exceptions that user code raises, so that they can be sent to the script.
 
-Pickle recreates an exception by calling its class with its ``args``. That fails for many classes:
-their ``__init__`` takes other arguments, or only keywords. So here an exception is created without
-a call, and then gets its attributes, its ``__cause__`` and its ``__context__``. Only parts that do
-not pickle, or are large, are left out.
+Pickle recreates an exception by calling its class with its ``args``. That fails for the many
+classes whose ``__init__`` takes different arguments, or only keyword arguments. This module instead
+creates the exception without calling ``__init__``, and then sets its attributes, ``__cause__`` and
+``__context__``. Only large or unpicklable parts are omitted.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from map_reduce.pickling.constants import PROTOCOL
 from map_reduce.pickling.pickler import Pickler
 
 BYTES_MAX = 1 << 20
-"""The limit for a pickled exception. Larger ones are sent in parts of up to ``PART_BYTES_MAX``."""
+"""Maximum size of a pickled exception. Larger ones lose any part over ``PART_BYTES_MAX``."""
 
 PART_BYTES_MAX = 1 << 16
 
 _PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
 
 Chain = tuple[BaseException | None, BaseException | None, bool]
-"""``__cause__``, ``__context__`` and ``__suppress_context__``."""
+"""An exception's ``__cause__``, ``__context__`` and ``__suppress_context__``."""
 
 
 def pickle_exception(error: BaseException) -> bytes:
-    """Pickle an exception as completely as possible; b"" if it is not possible.
+    """Pickle as much of an exception as possible. Return b"" if it cannot be pickled at all.
 
-    Exceptions that end programs are not sent: they would silently end the client.
+    Exceptions such as ``SystemExit`` are not sent, because they would silently exit the client.
     """
     if not isinstance(error, Exception):
         return b""
@@ -64,7 +64,7 @@ def _is_loadable(data: bytes, kind: type) -> bool:
 
 
 class _ExceptionPickler(Pickler):
-    """Pickles exceptions with all their attributes, and in their own way if they have one."""
+    """Pickles exceptions with all their attributes, and respects custom pickling methods."""
 
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, BaseException):
@@ -80,7 +80,7 @@ class _ExceptionPickler(Pickler):
 
 
 class _PartialExceptionPickler(_ExceptionPickler):
-    """Pickles only the parts of an exception that can be pickled and are small."""
+    """Pickles exceptions without their large or unpicklable parts."""
 
     def reducer_override(self, value: Any) -> Any:
         if not isinstance(value, BaseException):
@@ -92,7 +92,9 @@ class _PartialExceptionPickler(_ExceptionPickler):
             for name, attribute in attributes_of(value).items()
             if _is_sendable(attribute)
         }
-        if hasattr(type(value), "__getattr__"):  # it can look for them, as that of HTTPError does
+        # A custom __getattr__, as in HTTPError, can depend on the omitted attributes, so set them
+        # to None.
+        if hasattr(type(value), "__getattr__"):
             attributes = dict.fromkeys(attributes_of(value)) | attributes
         chain = cause, None if cause or suppressed else context, suppressed
         return made, (type(value), arguments), (attributes, chain), None, None, restore
@@ -103,7 +105,7 @@ def _get_chain(error: BaseException) -> Chain:
 
 
 def _is_defined_in_python(kind: type, name: str) -> bool:
-    """Whether a class statement defined this method of the class, and not Python itself."""
+    """Return whether a class's method comes from a class statement, rather than a built-in type."""
     base = next((base for base in kind.__mro__ if name in vars(base)), object)
     return bool(base.__flags__ & OF_PYTHON)
 
@@ -114,14 +116,14 @@ def _is_sendable(part: Any) -> bool:
 
 
 def restore(error: BaseException, state: tuple[dict[str, Any], Chain]) -> None:
-    """Give a recreated exception its attributes and its chain."""
+    """Set the attributes, cause and context of a recreated exception."""
     attributes, chain = state
     _set_chain(error, chain)
     give_attributes(error, attributes)
 
 
 def restore_own(error: BaseException, state: tuple[list[Any], Chain]) -> None:
-    """Restore an exception that defines its own pickling, as pickle does, and set its chain."""
+    """Set the cause, context and state of an exception that defines its own pickling methods."""
     reduction, chain = state
     _set_chain(error, chain)
     if reduction and reduction[0] is not None:

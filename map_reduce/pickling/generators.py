@@ -1,7 +1,8 @@
-"""Finds the random generators that a function carries, seeds them, and tells if one was seeded.
+"""Finds and seeds the random generators that a function can reach, and detects explicit seeds.
 
-A *generator* is a ``random.Random``, or a ``Generator``, ``RandomState`` or bit generator of NumPy.
-The *global* ones are those behind the functions of ``random`` and ``numpy.random``.
+In this module, a *generator* is a ``random.Random``, or a NumPy ``Generator``, ``RandomState`` or
+bit generator. The *global* generators are the instances behind the module-level functions of
+``random`` and ``numpy.random``.
 """
 
 from __future__ import annotations
@@ -27,27 +28,30 @@ _CONTAINERS = frozenset((list, tuple, dict, set))
 _RUNNING_CODE = (types.FrameType, types.GeneratorType, types.CoroutineType, types.TracebackType)
 
 _WORDS, _OFFSET, _MASK = 624, 397, 0xFFFFFFFF
-"""Constants of the Mersenne Twister, the generator of ``random``."""
+"""Parameters of the Mersenne Twister, the algorithm that ``random`` uses."""
 
 _SEED_WORDS_MAX = 32
-"""The longest seed that is recognised. That of a text has 16 words more than the text."""
+"""Maximum length of a detectable seed, in 32-bit words. String seeds have 16 extra words."""
 
 _TWISTS_MAX = 400
-"""A seed of ``random`` is recognised for this many rounds of 312 floats."""
+"""Maximum number of Mersenne Twister rounds (312 floats each) to undo when detecting a seed."""
 
 _verdicts: dict[tuple[int, ...], bool] = {}
-"""The last state that was examined, so that the next search can end there."""
+"""Cached result for the most recently examined state, at which the next search can stop."""
 
 
 class Carried(NamedTuple):
-    """A generator. ``is_one_of_many``: it is in a list or table of them, one for each item."""
+    """A random generator that :func:`find_generators` has found.
+
+    ``is_one_of_many`` is true if it is in a list or table of generators, such as one per item.
+    """
 
     generator: Any
     is_one_of_many: bool = False
 
 
 def list_global_generators() -> dict[str, Any]:
-    """Return the global generators by the names of their modules, as far as these are imported."""
+    """Return the global generators of ``random`` and, if imported, NumPy, by module name."""
     found = {"random": vars(random)["_inst"]}
     if "numpy.random" in sys.modules:
         found["numpy.random"] = sys.modules["numpy.random"].mtrand._rand
@@ -61,8 +65,10 @@ def _list_types() -> tuple[type, ...]:
 
 
 def find_generators(root: Any) -> list[Carried]:
-    """Return the generators that an object can get to, in an order that is the same in all
-    processes. The search passes through the user's code, and through data of any kind."""
+    """Return the random generators reachable from an object, in the same order in every process.
+
+    The search follows the user's code, and data of any type.
+    """
     found: list[Carried] = []
     seen: dict[int, Any] = {id(value): value for value in list_global_generators().values()}
     todo = [(root, False)]
@@ -74,7 +80,8 @@ def find_generators(root: Any) -> list[Carried]:
         seen[id(value)] = value
         if not issubclass(type(value), kinds):
             parts = [*filter(_can_lead_on, _list_parts(value))]
-            kinds = _list_types()  # a module of the user can have imported NumPy
+            # The search can import a user module, which can in turn import NumPy.
+            kinds = _list_types()
             is_table = type(value) is list or (
                 type(value) is dict and not all(type(key) is str for key in value)
             )
@@ -86,7 +93,10 @@ def find_generators(root: Any) -> list[Carried]:
 
 
 def _can_lead_on(value: Any) -> bool:
-    """False for numbers, texts and flat rows of them, which are most of a large table."""
+    """Return whether a value could refer to a random generator.
+
+    This rules out numbers, strings and flat rows of them, which make up most of a large table.
+    """
     if type(value) in _CONTAINERS:
         return any(map(gc.is_tracked, gc.get_referents(value)))
     return gc.is_tracked(value)
@@ -106,7 +116,8 @@ def _list_parts(value: Any) -> Iterable[Any]:
         return () if members is None else (*(member for _, member in members), *value.__bases__)
     if issubclass(kind, _RUNNING_CODE):
         return ()
-    # The garbage collector lists attributes in the order in which their class first saw them.
+    # List __dict__ first. The garbage collector reports attributes in the order in which the class
+    # first saw them, which can differ between processes.
     attributes = object.__getattribute__(value, "__dict__") if _has_dict(kind) else None
     return attributes, *gc.get_referents(value)
 
@@ -118,7 +129,7 @@ def _has_dict(kind: Any) -> bool:
 
 
 def _list_used_globals(function: types.FunctionType) -> list[Any]:
-    """Return the globals that a function of the user names, and the modules that it can import."""
+    """Return the globals that a user function refers to, and the user modules it might import."""
     code = function.__code__
     namespace = function.__globals__
     owner = owning_module(namespace)
@@ -142,16 +153,17 @@ def _comes_with_job(module: str) -> bool:
 def _import_if_possible(name: str) -> types.ModuleType | None:
     try:
         return importlib.import_module(name)
-    except Exception:  # noqa: BLE001  the function gets this error itself, if it needs the module
+    except Exception:  # noqa: BLE001  the function raises this itself if it needs the module
         return None
 
 
 def set_seed(generator: Any, seed: int) -> None:
-    """Give a generator a seed of 128 bits. All references to it stay valid."""
+    """Reseed a random generator in place with a 128-bit seed."""
     if isinstance(generator, random.Random):
         generator.seed(seed)
     elif not hasattr(generator, "get_state"):
-        getattr(generator, "bit_generator", generator).__init__(seed)  # also for ``spawn``
+        # Calling __init__ also resets the seed sequence that ``spawn`` uses.
+        getattr(generator, "bit_generator", generator).__init__(seed)
     elif (kind := type(generator._bit_generator)).__name__ == "MT19937":
         generator.seed([seed >> shift & _MASK for shift in (0, 32, 64, 96)])
     else:
@@ -159,7 +171,7 @@ def set_seed(generator: Any, seed: int) -> None:
 
 
 def get_state(generator: Any) -> bytes:
-    """Return bytes that change with each draw, and that :func:`set_state` takes."""
+    """Serialize a random generator's state for :func:`set_state`. Every draw changes the result."""
     if isinstance(generator, random.Random):
         return pickle.dumps(generator.getstate())
     if hasattr(generator, "get_state"):
@@ -168,7 +180,7 @@ def get_state(generator: Any) -> bytes:
 
 
 def set_state(generator: Any, state: bytes) -> None:
-    """Take a generator back to an earlier state."""
+    """Restore a random generator's state from the result of :func:`get_state`."""
     if isinstance(generator, random.Random):
         generator.setstate(pickle.loads(state))
     elif hasattr(generator, "get_state"):
@@ -178,21 +190,23 @@ def set_state(generator: Any, state: bytes) -> None:
 
 
 def is_seeded(generator: Any) -> bool:
-    """Whether somebody has chosen the seed of a generator. False if that cannot be told."""
+    """Return whether a random generator was seeded explicitly, or False if that is unknown."""
     if isinstance(generator, random.Random):
         return _has_short_seed(generator.getstate()[1][:_WORDS])
     bits = getattr(generator, "_bit_generator", generator)
     if not hasattr(bits, "_seed_seq"):
         return False
-    entropy = getattr(bits._seed_seq, "entropy", None)  # ``seed(…)`` leaves no sequence
+    # After a call to ``seed(…)``, the generator has no seed sequence.
+    entropy = getattr(bits._seed_seq, "entropy", None)
     return not (isinstance(entropy, int) and entropy >> 64)
 
 
 def _has_short_seed(words: Sequence[int]) -> bool:
-    """Whether a state of ``random`` comes from a chosen seed, which it does not note.
+    """Return whether a ``random`` state derives from an explicit seed.
 
-    Seeding repeats the seed until it fills the state, and a seed from the system is as long as the
-    state. So this undoes the draws and the seeding, and looks for a repetition.
+    The generator does not record this. But seeding repeats the seed until it fills the state, and
+    a seed from the operating system is as long as the state. So this function reverses the draws
+    and the seeding, and looks for a repetition.
     """
     state = [*words]
     verdict = False
@@ -202,7 +216,8 @@ def _has_short_seed(words: Sequence[int]) -> bool:
             break
         if verdict := _repeats(_recover_seed(state)):
             break
-        if state[0] == 1 << 31:  # nothing was drawn since the seeding
+        # Seeding sets the first word to this value, so there are no more rounds to undo.
+        if state[0] == 1 << 31:
             break
         _untwist(state)
     _verdicts.clear()
@@ -220,7 +235,8 @@ def _untwist(state: list[int]) -> None:
 
 
 def _recover_seed(state: Sequence[int]) -> list[int]:
-    """Return the first words that ``init_by_array`` has added to make this state."""
+    """Recover the first words that ``init_by_array`` mixed in to produce a Mersenne Twister
+    state."""
 
     def mixed(word: int, factor: int) -> int:
         return (word ^ word >> 30) * factor & _MASK

@@ -1,7 +1,7 @@
-"""Runs a function as soon as a module has been imported.
+"""Runs a callback as soon as a module has been imported.
 
-A job may not need a package that its script uses, and importing one can take a second. So the
-script's changes to a package that is not imported yet are applied when that happens.
+A job might not need every package that its script uses, and an import can take a second. So the
+script's changes to a package are deferred until the worker imports that package.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ ImportHook = Callable[[types.ModuleType], object]
 
 
 def when_imported(hooks: Mapping[str, ImportHook]) -> None:
-    """Call each action with the module of its name, as soon as this module is imported. In the
-    script, that holds until the running attempt ends."""
+    """Call each hook with the module of that name, as soon as the module has been imported.
+
+    In the script, pending hooks are removed when the current attempt finishes.
+    """
     pending = {name: hook for name, hook in hooks.items() if name not in sys.modules}
     if pending:
         sys.meta_path.insert(0, finder := _PostImportFinder(pending))
@@ -27,14 +29,16 @@ def when_imported(hooks: Mapping[str, ImportHook]) -> None:
             job.after_attempt.callback(sys.meta_path.remove, finder)
     for name, hook in hooks.items():
         if name not in pending:
-            hook(sys.modules[name])  # it can import others
+            # Run these hooks after installing the finder, because they can import the pending
+            # modules.
+            hook(sys.modules[name])
 
 
 class _PostImportFinder:
-    """Lets the other finders find a module, and acts after the import.
+    """A meta path finder that delegates to the other finders, and runs hooks after the import.
 
-    If a package imports the module, that is when the package is complete, because what replaces the
-    module's attributes can use the whole package.
+    If a package imports the module, the hook waits until the whole package has been imported,
+    because the values that replace the module's attributes can use any part of the package.
     """
 
     def __init__(self, pending: dict[str, ImportHook]) -> None:
@@ -53,12 +57,13 @@ class _PostImportFinder:
         spec = next((spec for spec in specs if spec is not None), None)
         if spec is not None and spec.loader is not None:
             spec.loader = _PostImportLoader(spec.loader, self)  # type: ignore[assignment]
-        elif spec is not None:  # a namespace package, which runs no code
+        elif spec is not None:
+            # A namespace package has no code to run, so it is already complete.
             self.complete(fullname)
         return spec
 
     def complete(self, imported: str) -> None:
-        """Act on this module and on those that it has imported."""
+        """Run the hooks of a newly imported module, and of the submodules that it has loaded."""
         self._awaited.discard(imported)
         for name in [*self._pending]:
             if f"{name}.".startswith(f"{imported}."):
@@ -69,14 +74,15 @@ class _PostImportFinder:
 
 
 class _PostImportLoader:
-    """Leaves the work to the module's own loader."""
+    """A loader that delegates to the module's real loader, and then triggers the import hooks."""
 
     def __init__(self, loader: Any, finder: _PostImportFinder) -> None:
         self._loader = loader
         self._finder = finder
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)  # for code that only reads the package's files
+        # Some callers use the loader only to read the package's files.
+        return getattr(self._loader, name)
 
     def create_module(self, spec: ModuleSpec) -> types.ModuleType | None:
         module: types.ModuleType | None = self._loader.create_module(spec)

@@ -1,7 +1,7 @@
-"""Inspects functions and classes: what they use, and where they are defined.
+"""Finds out where functions and classes are defined, and which names they use.
 
-cloudpickle knows the same. But most small jobs consist of plain functions, and importing it takes
-as long as everything else that is done to send them.
+cloudpickle has similar helpers. But most small jobs consist of plain functions, and importing
+cloudpickle takes as long as all the other work of sending them.
 """
 
 from __future__ import annotations
@@ -22,16 +22,19 @@ from map_reduce.pickling.lazy_imports import read_global
 _COPIES: ContextVar[Mapping[int, dict[str, Any]]] = ContextVar("copies of namespaces")
 
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
-"""Annotations are evaluated on access."""
+"""Whether this version of Python evaluates annotations lazily (PEP 649)."""
 
 _DISPATCHER = functools.singledispatch(lambda value: value).__code__  # type: ignore[attr-defined]
 
 
 def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] | None:
-    """Return the module that has a function, class or other object under its name, and that name;
-    None if there is none, or if it is ``__main__``."""
+    """Return the module and name under which a function, class or other object can be imported.
+
+    Returns None if the object is not importable, or is defined in ``__main__``.
+    """
     if is_mock(value):
-        return None  # under that name, another process finds the original
+        # Looking up the mock's name in another process would find the original object.
+        return None
     module_name = getattr(value, "__module__", None)
     name = name or getattr(value, "__qualname__", None)
     if module_name is None or name is None:
@@ -44,8 +47,11 @@ def locate(value: Any, name: str | None = None) -> tuple[types.ModuleType, str] 
 
 
 def is_mock(value: Any) -> bool:
-    """Whether this is an object of ``unittest.mock``. With ``autospec=True``, the mock of a
-    function is a plain function that has the name and the module of the original."""
+    """Return whether an object is a ``unittest.mock`` mock.
+
+    With ``autospec=True``, the mock of a function is a plain function that has the name and module
+    of the original.
+    """
     if type(value) is types.FunctionType:
         value = vars(value).get("mock")
     base = getattr(sys.modules.get("unittest.mock"), "NonCallableMock", None)
@@ -53,18 +59,18 @@ def is_mock(value: Any) -> bool:
 
 
 def unwrap(function: Any) -> Any:
-    """Return what decorators have wrapped, as :func:`inspect.unwrap` does."""
+    """Return the innermost function of a decorated function, like :func:`inspect.unwrap`."""
     return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
 
 
 def get_static_attribute(kind: type, name: str) -> Any:
-    """Return the attribute that the class has, without calling its metaclass."""
+    """Look up a class attribute without invoking the metaclass. Return None if it is missing."""
     return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
 
 
 @contextlib.contextmanager
 def replacing_namespaces(copies: Mapping[int, dict[str, Any]]) -> Iterator[None]:
-    """Let this thread send these copies in place of the namespaces that have these ids."""
+    """Make the current thread send ``copies`` instead of the namespaces with those ids."""
     token = _COPIES.set(copies)
     try:
         yield
@@ -73,19 +79,21 @@ def replacing_namespaces(copies: Mapping[int, dict[str, Any]]) -> Iterator[None]
 
 
 def get_sent_globals(namespace: dict[str, Any]) -> dict[str, Any]:
-    """Return the globals that workers get for those of a module."""
+    """Return the namespace to send to workers: its registered copy, or else the original."""
     return _COPIES.get({}).get(id(namespace), namespace)
 
 
 def owning_module(namespace: Mapping[str, Any]) -> types.ModuleType | None:
-    """Return the module that has these globals."""
+    """Return the module whose ``__dict__`` is ``namespace``, or None."""
     module = sys.modules.get(namespace.get("__name__", ""))
     return module if getattr(module, "__dict__", None) is namespace else None
 
 
 def dispatch_implementations(function: Any) -> tuple[Any, dict[type, Any]] | None:
-    """Return the default implementation of a function with ``functools.singledispatch``, and the
-    others by type."""
+    """Return a ``singledispatch`` function's default implementation, and the others by type.
+
+    Returns None for any other function.
+    """
     if getattr(function, "__code__", None) is not _DISPATCHER:
         return None
     others = dict(function.registry)
@@ -93,7 +101,7 @@ def dispatch_implementations(function: Any) -> tuple[Any, dict[type, Any]] | Non
 
 
 def get_annotations(value: Any) -> dict[str, Any]:
-    """Return the annotations of a function or a class itself, as far as they can be evaluated."""
+    """Return a function's or class's own annotations, as strings if they cannot be evaluated."""
     if not HAS_LAZY_ANNOTATIONS:
         attributes = (
             vars(value) if isinstance(value, type) else {"__annotations__": value.__annotations__}
@@ -111,8 +119,7 @@ def get_annotations(value: Any) -> dict[str, Any]:
 def globals_in_annotations(
     annotations: Mapping[str, Any], namespace: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the globals that annotations name in strings, which ``typing.get_type_hints`` looks
-    up."""
+    """Return the globals named in string annotations, which ``typing.get_type_hints`` needs."""
     used = {}
     for annotation in annotations.values():
         for name in _names_in_annotation(annotation):

@@ -1,4 +1,4 @@
-"""The functions of a job, as the script sends them to workers."""
+"""Defines the tuple in which the script sends a job's functions to the workers."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from typing import Any, NamedTuple
 
 
 class JobFunctions(NamedTuple):
-    """The functions of a job, and how its results are ordered and saved.
+    """A job's functions, and the settings for sorting and saving its results.
 
-    Each field is the attribute of :class:`~map_reduce.job.Job` with the same name, except for
-    ``converters``: these are the functions in ``types=`` of its inputs, by their numbers. They are
-    pickled as a plain tuple, which data folders keep. So their order is a format, and a new one
-    goes last, with a default.
+    Each field is the :class:`~map_reduce.job.Job` attribute of the same name. The exception is
+    ``converters``, which holds the ``types=`` functions of the job's inputs, by input index.
+
+    The fields are pickled as a plain tuple, which is stored in data folders. Their order must not
+    change, so add new fields at the end, with a default.
     """
 
     map: Any

@@ -1,9 +1,9 @@
-"""Runs the lazy imports of Python 3.15 that the functions of a job need.
+"""Resolves the lazy imports (Python 3.15) that a job's functions depend on.
 
-``lazy import json`` puts a placeholder into the globals, which Python replaces when code first
-reads that name. A placeholder cannot be pickled or compared with earlier runs. So the import runs
-when a function that uses the name is sent by value or gets a fingerprint. The user's modules are
-imported on the nodes, and their placeholders can stay.
+``lazy import json`` binds a placeholder in the globals, which Python replaces on first access. A
+placeholder cannot be pickled or compared with earlier runs. So the import is forced when a function
+that uses the name is pickled by value or fingerprinted. The user's modules are imported on the
+nodes, so their placeholders can stay unresolved.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Any
 from map_reduce.util.bytecode import global_names, inner_code
 
 LAZY_IMPORT: Any = getattr(types, "LazyImportType", None)
-"""The type of the placeholders."""
+"""The type of lazy import placeholders, or None before Python 3.15."""
 
 
 def read_global(namespace: Any, name: str) -> Any:
-    """Return a global as code would see it; None if there is none."""
+    """Return the value of a global, resolving a lazy import. Return None if it is undefined."""
     value = namespace.get(name)
     if type(value) is LAZY_IMPORT:
         value = namespace[name] = value.resolve()
@@ -29,7 +29,7 @@ def read_global(namespace: Any, name: str) -> Any:
 
 
 def run_lazy_imports(code: types.CodeType, namespace: dict[str, Any]) -> None:
-    """Run the lazy imports of the globals that this code uses, and all code inside it."""
+    """Resolve the lazy imports among the globals that ``code`` and its nested code use."""
     if LAZY_IMPORT is not None:
         attributes = {name for part in inner_code(code) for name in part.co_names}
         for name in global_names(code):
@@ -37,7 +37,10 @@ def run_lazy_imports(code: types.CodeType, namespace: dict[str, Any]) -> None:
 
 
 def _import_submodules(package: Any, names: Collection[str]) -> None:
-    """``lazy import xml.dom`` imports ``dom`` only when code takes that attribute of ``xml``."""
+    """Import the lazily imported submodules of ``package`` that appear in ``names``.
+
+    ``lazy import xml.dom`` does not import ``dom`` until that attribute of ``xml`` is accessed.
+    """
     if type(package) is not types.ModuleType or "__path__" not in vars(package):
         return
     waiting = [f"{module}." for module in [*getattr(sys, "lazy_modules", ())]]
@@ -50,5 +53,5 @@ def _import_submodules(package: Any, names: Collection[str]) -> None:
 
 
 def reduce_lazy_import(placeholder: Any) -> Any:
-    """Send the imported object instead of its placeholder."""
+    """Reduce a lazy import placeholder to the object that it imports."""
     return operator.getitem, ((placeholder.resolve(),), 0)

@@ -1,7 +1,7 @@
-"""Packs the log records of a worker, and unpacks them in the script.
+"""Serializes a worker's log records, and deserializes them in the script.
 
-Values that are not plain are pickled one by one, each with its text. The text takes the place of a
-value that the worker cannot pickle, or that the script cannot unpickle.
+Each non-primitive value is pickled separately, together with its ``str``. The string is used
+instead if the worker cannot pickle the value, or if the script cannot unpickle it.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ _PLAIN = frozenset((str, int, float, bool, bytes, type(None)))
 
 _FIRST_RECORD = logging.LogRecord("", 0, "", 0, "", (), None)
 _STARTED_S = _FIRST_RECORD.created - _FIRST_RECORD.relativeCreated / 1000
-"""The time from which ``relativeCreated`` counts in this process."""
+"""The timestamp from which ``LogRecord.relativeCreated`` is measured in this process."""
 
 
 class Receivers(NamedTuple):
-    """The handlers of one of the script's loggers that a record is meant for.
+    """Selects which handlers of one of the script's loggers receive a log record.
 
     Attributes:
-        only: the ``id`` of a single handler, whose filters the record has passed in the worker.
-        without: otherwise the record is for all handlers but those with these ids.
+        only: the ``id`` of the single receiving handler, whose filters already ran in the worker.
+        without: if ``only`` is None, the ids of the handlers to exclude.
     """
 
     logger: str
@@ -37,7 +37,7 @@ class Receivers(NamedTuple):
     without: tuple[int, ...] = ()
 
     def find(self) -> list[logging.Handler]:
-        """Return these handlers, in the script."""
+        """Return the selected log handlers. Must be called in the script."""
         handlers = [*logging.getLogger(self.logger).handlers]
         if self.only is not None:
             return [handler for handler in handlers if id(handler) == self.only]
@@ -50,12 +50,12 @@ class _PackedValue(NamedTuple):
 
 
 class PackedRecord(NamedTuple):
-    """A log record on its way to the script.
+    """A log record in the form in which a worker sends it to the script.
 
     Attributes:
-        item: the number of the item for which it was logged, if this is known.
-        texts: what formatters have made of it in the worker, by the ``id`` of their handler.
-        error: the name of the type of its exception, and the exception.
+        item: the index of the item that was being processed, if known.
+        texts: the output of the formatters that ran in the worker, by handler ``id``.
+        error: the type name and the value of the record's exception.
     """
 
     receivers: Receivers
@@ -66,7 +66,7 @@ class PackedRecord(NamedTuple):
     error: tuple[str, _PackedValue] | None
 
     def to_bytes(self) -> bytes:
-        """Pickle it as plain tuples, which takes half the time."""
+        """Serialize the record as plain tuples, which pickle twice as fast as named tuples."""
         return pickle.dumps((tuple(self.receivers), *self[1:]))
 
     @classmethod
@@ -75,13 +75,16 @@ class PackedRecord(NamedTuple):
         return cls(Receivers(*receivers), *rest)
 
     def unpack(self, make_cause: Callable[[str], BaseException]) -> logging.LogRecord:
-        """Return the record. Frames cannot be sent, so its exception gets a cause that is made from
-        the text of the traceback."""
+        """Rebuild the ``LogRecord``.
+
+        Frames cannot be pickled, so the exception gets a cause that contains the traceback text.
+        """
         fields = _unpack_values(self.fields)
         if type(fields["msg"]) is dict:
             fields["msg"] = _unpack_values(fields["msg"])
         if (factory := logging.getLogRecordFactory()) is logging.LogRecord:
-            record = object.__new__(logging.LogRecord)  # all its fields are replaced
+            # Skip __init__, because every field is overwritten below.
+            record = object.__new__(logging.LogRecord)
         else:
             names = "name", "levelno", "pathname", "lineno", "msg", "args"
             record = factory(*(fields[name] for name in names), None)
@@ -97,16 +100,16 @@ class PackedRecord(NamedTuple):
 
 
 class ForwardingHandler(logging.Handler):
-    """Stands in for handlers of the script in a worker.
+    """A log handler that forwards a worker's records to the script's handlers.
 
     Args:
-        send: takes a packed record, and its line for the job's printed output or "".
+        send: called with a serialized record, and its line for the job's printed output (or "").
 
     Attributes:
-        shown_level: records from this level on count as printed output, because one of these
-            handlers writes them to a standard stream.
-        formats: by the ``id`` of a handler, a function that returns a record's text for it, or
-            None if the script has to format the record.
+        shown_level: the minimum level at which records count as printed output, because one of the
+            script's handlers writes them to a standard stream.
+        formats: maps a handler's ``id`` to a function that formats a record for that handler. The
+            function returns None if the script must format the record.
     """
 
     def __init__(self, receivers: Receivers, send: Callable[[bytes, str], None]) -> None:
@@ -119,14 +122,16 @@ class ForwardingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         texts = {}
         for handler, format_record in self.formats.items():
-            with suppress(Exception):  # then the script formats it, and reports any error
-                text = format_record(copy.copy(record))  # formatters can change a record
+            # If formatting fails here, the script formats the record and reports any error.
+            with suppress(Exception):
+                # Pass a copy, because formatters can modify the record.
+                text = format_record(copy.copy(record))
                 if type(text) is str:
                     texts[handler] = text
         try:
             packed = _pack_record(record, self._receivers, texts).to_bytes()
             self._send(packed, self._format_line(record))
-        except Exception:  # noqa: BLE001  as in the handlers of the standard library
+        except Exception:  # noqa: BLE001  the standard library's handlers do the same
             self.handleError(record)
 
     def _format_line(self, record: logging.LogRecord) -> str:
@@ -134,7 +139,8 @@ class ForwardingHandler(logging.Handler):
             return ""
         try:
             return self.format(record)
-        except (KeyError, ValueError):  # the format has a field that is only added in the script
+        except (KeyError, ValueError):
+            # The format string uses a field that is added only in the script.
             return record.getMessage()
 
 
@@ -150,7 +156,8 @@ def _pack_record(
     fields = _pack_values(fields)
     fields["args"] = ()
     is_plain = type(record.args) is tuple and _PLAIN.issuperset(map(type, record.args))
-    if type(record.msg) is dict and not record.args:  # formatters for JSON read its entries
+    # Preserve a dict message, because JSON formatters read its entries.
+    if type(record.msg) is dict and not record.args:
         fields["msg"] = _pack_values(record.msg)
     elif is_plain and type(record.msg) is str:
         fields["msg"], fields["args"] = record.msg, record.args
@@ -196,8 +203,10 @@ def _unpack(value: _PackedValue) -> Any:
 
 
 class _LoadedModulesUnpickler(pickle.Unpickler):
-    """Imports nothing. An import would wait forever for a module that runs a job while it is
-    imported."""
+    """An unpickler that uses only modules that are already imported.
+
+    An import would deadlock if the module runs a job at import time.
+    """
 
     def find_class(self, module: str, name: str) -> Any:
         found = sys.modules[module]

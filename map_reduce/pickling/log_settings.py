@@ -1,17 +1,17 @@
-"""Copies the script's configuration of ``logging`` to the worker processes.
+"""Copies the script's ``logging`` configuration to the worker processes.
 
-Levels, ``propagate`` and filters are always copied. What becomes of the handlers depends on where
-the workers run:
+Levels, ``propagate`` and filters are always copied. How handlers are treated depends on where the
+workers run:
 
-- The script's own workers send their records to the script. Each logger with handlers gets a
-  stand-in for them (``log_records.py``), which runs their filters and formatters in the context of
-  the call. A handler that a module has added on import has a *twin* in the worker. The stand-in
-  replaces the twin, because nobody can tell what a handler would lose or write twice there.
-- Other workers get copies of the plain handlers for standard output and standard error, unless a
-  module has given the logger handlers on import.
+- The script's own workers forward their records to the script. Each logger that has handlers gets
+  a *stand-in* for them (``log_records.py``), which runs their filters and formatters in the context
+  of the call. If a module adds a handler on import, that handler has a *twin* in the worker. The
+  stand-in replaces the twin, because an arbitrary handler might lose or duplicate output there.
+- Other workers get copies of the plain stream handlers for stdout and stderr, unless a module has
+  already added handlers to the logger on import.
 
-Handlers that a function adds later stay in the worker. ``basicConfig`` takes effect there unless
-the script's root logger writes to a standard stream or a file.
+Handlers that a function adds later are local to the worker. ``basicConfig`` takes effect in a
+worker unless the script's root logger writes to a standard stream or a file.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from map_reduce.pickling.log_records import Receivers
 
 _ADDED: list[logging.Handler] = []
-"""The handlers that this worker has made for those of the script."""
+"""The log handlers that this worker has installed to represent the script's handlers."""
 
 _CONFIGURED: dict[str, tuple[Any, ...]] = {}
-"""The state in which it has left each logger."""
+"""The state of each logger right after this worker configured it, by logger name."""
 
 _STREAMS = ("stdout", "stderr")
 
@@ -47,15 +47,15 @@ _USUAL_LOGGER: tuple[Any, ...] = (0, True, False, [], {})
 
 
 class _ScriptHandler(NamedTuple):
-    """A handler of the script. Stored pickles contain the fields in this order.
+    """Description of one of the script's log handlers. Stored pickles depend on the field order.
 
     Attributes:
-        stream: see :func:`find_standard_stream`. Stored pickles can have the path of a file.
-        id: its ``id`` in the script, if all its filters can be sent.
-        kind: is equal for a handler and its twin.
+        stream: see :func:`find_standard_stream`. In old pickles, it can be a file path.
+        id: the handler's ``id`` in the script, or None unless all its filters can be sent.
+        kind: a string that is equal for a handler and for its twin in a worker.
         format_kind: see :func:`_describe_format`.
-        formatter: its pickled formatter, if the class of that is the user's.
-        format_state: the digest of its formatter's state (``log_state.py``).
+        formatter: the pickled formatter, if its class is user-defined.
+        format_state: a digest of the formatter's state (``log_state.py``).
     """
 
     stream: str
@@ -73,10 +73,10 @@ class _ScriptHandler(NamedTuple):
 
 
 def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dict[str, Any]:
-    """Return the settings of the root logger, and of all others that have been configured.
+    """Return the settings of the root logger, and of every other configured logger.
 
     Args:
-        forwards: whether workers send their records to this process.
+        forwards: whether workers forward their log records to this process.
     """
     import logging
 
@@ -92,7 +92,7 @@ def get_logging(dumps: Callable[[Any], bytes], *, forwards: bool = False) -> dic
 
 
 def find_standard_stream(handler: logging.Handler) -> str:
-    """Return "stdout" or "stderr" for a plain handler that writes there, and "" for any other."""
+    """Return "stdout" or "stderr" if a plain ``StreamHandler`` writes to it, and "" otherwise."""
     import logging
 
     if type(handler) is not logging.StreamHandler or handler.stream is None:
@@ -113,9 +113,11 @@ def _describe_logger(
 
 
 def _creating_package(logger: logging.Logger) -> str:
-    """Return the installed package that makes this logger in its own way when it is imported; ""
-    for others. astropy has a class of loggers, and openai gives its logger a filter, which no
-    worker could unpickle without importing the package."""
+    """Return the installed package that customizes this logger on import, or "".
+
+    For example, astropy has its own logger class, and openai adds a filter to its logger. A worker
+    could not unpickle that filter without importing the package.
+    """
     if package := _installed_package_of(type(logger)):
         return package
     package = logger.name.partition(".")[0]
@@ -123,8 +125,10 @@ def _creating_package(logger: logging.Logger) -> str:
 
 
 def _installed_package_of(value: object) -> str:
-    """Return the package that defines this class, function or object's class; "" if that is
-    ``logging`` or the user's."""
+    """Return the installed package that defines a class, a function or an object's class.
+
+    Returns "" for ``logging`` itself and for user code.
+    """
     name = getattr(value, "__module__", None) or "logging"
     return "" if name == "logging" or is_user_module(sys.modules.get(name)) else name.split(".")[0]
 
@@ -169,8 +173,11 @@ def _writes_to_memory(handler: logging.Handler) -> bool:
 
 
 def _describe_format(handler: logging.Handler) -> str:
-    """Return the class and the settings of a handler's formatter, which the script can have
-    replaced since the import; "" if workers need not or cannot format for this handler."""
+    """Return a string with the class and settings of a handler's formatter.
+
+    It reveals whether the script has replaced the formatter since the import. The result is "" if
+    workers cannot, or do not need to, format records for this handler.
+    """
     import logging
 
     formatter = handler.formatter
@@ -195,7 +202,7 @@ def _describe_filters(owner: logging.Filterer, dumps: Callable[[Any], bytes]) ->
 
 
 def set_logging(settings: Mapping[str, Any]) -> None:
-    """Configure logging as the script has done."""
+    """Apply the script's logging configuration to this process."""
     import logging
 
     logging.disable(settings["disabled"])
@@ -207,12 +214,15 @@ def set_logging(settings: Mapping[str, Any]) -> None:
             continue
         added = set_logger(name, *description)
         package = name.partition(".")[0]
-        if added and name != "root" and package not in sys.modules:  # it can add the same handlers
+        # The logger's package can add the same handlers when it is imported, so configure the
+        # logger again afterwards.
+        if added and name != "root" and package not in sys.modules:
             when_imported({package: partial(set_logger, name, *description)})
 
 
 def without_changed(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the script's settings, except for what a pool's initializer or calls have changed."""
+    """Return the script's logging settings, minus those that a pool's initializer or calls
+    changed."""
     import logging
 
     loggers = {
@@ -237,7 +247,7 @@ def _set_logger(
     filters: Mapping[str, bytes],
     _: object = None,
 ) -> list[logging.Handler]:
-    """Set up a logger, without the handlers of an earlier set-up. Return those that were added."""
+    """Configure a logger, replacing the handlers from earlier calls. Return the added handlers."""
     import logging
 
     logger = logging.getLogger(name)
@@ -245,11 +255,13 @@ def _set_logger(
     for handler in removed:
         logger.removeHandler(handler)
         if isinstance(handler, logging.FileHandler):
-            handler.close()  # on Windows, the script could not rotate the file
+            # On Windows, an open handle would prevent the script from rotating the file.
+            handler.close()
     logger.setLevel(level)
     logger.propagate = propagates
     logger.disabled = disabled
-    if not logger.filters:  # else the user's modules have set up logging
+    # Existing filters mean that the user's modules have already configured this logger.
+    if not logger.filters:
         logger.filters += decode_options(filters).values()
     wanted = [] if logger.handlers else [_ScriptHandler(*entry) for entry in handlers]
     if forwards and wanted:
@@ -266,8 +278,11 @@ def _set_logger(
 
 
 def _yield_to_basic_config(stand_ins: list[logging.Handler]) -> None:
-    """Let ``logging.basicConfig`` replace these handlers of the root logger. It would do nothing
-    while they are there, although only the script has a handler such as that of pytest."""
+    """Patch ``logging.basicConfig`` so that it replaces the root logger's forwarding handlers.
+
+    It normally does nothing if the root logger has handlers. But these only represent handlers in
+    the script, such as the one that pytest installs.
+    """
     import logging
 
     configure = logging.basicConfig
@@ -284,7 +299,7 @@ def _yield_to_basic_config(stand_ins: list[logging.Handler]) -> None:
 def _make_stand_ins(
     logger: str, handlers: Sequence[_ScriptHandler], imported: list[logging.Handler]
 ) -> list[logging.Handler]:
-    """Return a logger's handlers in a worker, where modules have added the ``imported`` ones."""
+    """Create a worker's handlers for a logger. ``imported`` lists those that modules have added."""
     from map_reduce.pickling.log_records import Receivers
 
     stand_ins: list[logging.Handler] = []
@@ -295,10 +310,12 @@ def _make_stand_ins(
         twin = next((one for one in imported if _describe_kind(one) == handler.kind), None)
         imported = [one for one in imported if one is not twin]
         if twin is not None and _writes_to_memory(twin):
-            kept.append(twin)  # a call can read its text, and nothing else sees it
+            # Keep an in-memory handler. A call might read its contents, and nothing else sees them.
+            kept.append(twin)
         filters = [] if handler.id is None else [*decode_options(handler.filters).values()]
         if handler.id is None or len(filters) < len(handler.filters):
-            others.append((handler._replace(id=None), twin))  # the script filters and formats
+            # Some filters are unavailable here, so the script filters and formats the records.
+            others.append((handler._replace(id=None), twin))
         elif filters:
             stand_ins.append(_make_stand_in(Receivers(logger, only=handler.id), [(handler, twin)]))
             stand_ins[-1].filters = filters
@@ -313,11 +330,12 @@ def _make_stand_ins(
 def _find_format(
     handler: _ScriptHandler, twin: logging.Handler | None
 ) -> Callable[[logging.LogRecord], str | None] | None:
-    """Return a function that formats as this handler does, if the worker can have one."""
+    """Return a function that formats records like the script's handler, or None if unavailable."""
     from map_reduce.pickling.log_state import WorkerFormatter
 
+    # A different record factory would add different fields to the records.
     if not handler.format_kind or handler.record_factory != _name_record_factory():
-        return None  # another factory adds other fields
+        return None
     imported = None
     if twin is not None and twin.formatter and _describe_format(twin) == handler.format_kind:
         imported = WorkerFormatter(twin.formatter, handler.format_state)

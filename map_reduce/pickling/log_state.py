@@ -1,7 +1,7 @@
-"""Decides whether a worker's copy of a log formatter can stand in for the script's.
+"""Decides whether a worker's copy of a log formatter can be used instead of the script's.
 
-Only the copy sees the context of a call. But only the script's formatter can number all lines, and
-it can have settings that the worker lacks, such as the words to hide.
+Only the worker's copy sees the context of a call. But only the script's formatter can number all
+lines consecutively, and it can have settings that the worker is missing, such as words to redact.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from map_reduce.util.bytecode import inner_code
 
 
 class FormatterState:
-    """A formatter's attributes, and the variables that the user's code in it names."""
+    """The state of a log formatter: its attributes, and the variables that its user code names."""
 
     def __init__(self, formatter: Formatter) -> None:
         self._formatter = formatter
-        self._variables: dict[tuple[int, str], Any] = {}  # their namespaces
+        # (namespace id, variable name) -> namespace
+        self._variables: dict[tuple[int, str], Any] = {}
         for kind in type(formatter).__mro__:
             if is_user_module(sys.modules.get(kind.__module__)):
                 self._add(vars(kind), [name for name in vars(kind) if not name.startswith("__")])
@@ -40,7 +41,7 @@ class FormatterState:
                 self._add(value.__globals__, [used for code in codes for used in code.co_names])
 
     def digest(self) -> int:
-        """Return a number that is equal in all processes for equal values."""
+        """Return a digest of the formatter's current state that is comparable across processes."""
         values = [(name, namespace.get(name)) for (_, name), namespace in self._variables.items()]
         return sum(
             digest_state((name, repr(value) if type(value) is count else value), _package_of(value))
@@ -49,13 +50,16 @@ class FormatterState:
 
 
 def _package_of(value: object) -> str:
-    """Return the user's package that defines this object's class, or ""."""
+    """Return the user package that defines an object's class, or "" if it is not user code."""
     module = type(value).__module__
     return module.partition(".")[0] if is_user_module(sys.modules.get(module)) else ""
 
 
 class WorkerFormatter:
-    """Formats records once the formatter has the script's state, and until it changes that."""
+    """Formats log records in a worker, provided that the output matches the script's formatter.
+
+    The formatter is used once its state equals the script's, and until formatting modifies it.
+    """
 
     def __init__(self, formatter: Formatter, script_digest: int) -> None:
         self._formatter = formatter
@@ -65,9 +69,10 @@ class WorkerFormatter:
         self.has_matched = self._state.digest() == script_digest
 
     def __call__(self, record: LogRecord) -> str | None:
-        """Return the record's text, or None if the script has to format it."""
+        """Return the formatted record, or None if the script must format it."""
         before = self._state.digest()
-        self.has_matched |= before == self._script_digest  # a job's variables arrive late
+        # Compare again, because the job's variables are restored after logging is configured.
+        self.has_matched |= before == self._script_digest
         if self._has_counted or not self.has_matched:
             return None
         text = self._formatter.format(record)

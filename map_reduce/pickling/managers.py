@@ -1,8 +1,9 @@
-"""Sends the objects of a ``multiprocessing.Manager`` to workers on the script's machine.
+"""Sends ``multiprocessing.Manager`` proxies to workers on the script's machine.
 
-A manager admits only processes that have its key. Pickles are sent to other machines and are
-stored, so they never contain it. They name a file with the key, which only the script's user can
-read, and which ``multiprocessing`` deletes with its temporary folder when the script ends.
+A manager accepts only processes that know its authentication key. Pickles are stored and sent to
+other machines, so they never contain the key. Instead, they refer to a key file that only the
+script's user can read. ``multiprocessing`` deletes the file with its temporary folder when the
+script exits.
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ _kept_objects: set[tuple[Any, str]] = set()
 
 
 def reduce_proxy(proxy: Any) -> Any:
-    """Reduce an object of a manager, together with the place of its key."""
+    """Reduce a manager proxy, replacing its authentication key with a reference to a key file."""
     reduced = proxy.__reduce_ex__(PROTOCOL)
     key = bytes(proxy._authkey)
-    if getattr(reduced[0], "__name__", "") != "RebuildProxy":  # its class has a way of its own
+    # Leave the proxy alone if its class defines its own pickling.
+    if getattr(reduced[0], "__name__", "") != "RebuildProxy":
         return reduced
     rebuild, (*arguments, options) = reduced
     options = {name: value for name, value in options.items() if name != "authkey"}
@@ -34,9 +36,10 @@ def reduce_proxy(proxy: Any) -> Any:
         if key not in _key_files or _read_key(_key_files[key]) != key:
             _key_files[key] = _write_key(key)
         if (name := (proxy._token.address, proxy._id)) not in _kept_objects:
-            # The script can drop its proxy before a worker has one. This reference is never
-            # given back, so the object lasts as long as its manager.
-            with contextlib.suppress(OSError, EOFError):  # the manager has ended
+            # The script can drop its proxy before a worker has created one. So take an extra
+            # reference that is never released, which keeps the object alive as long as its manager.
+            # The suppressed errors mean that the manager has shut down.
+            with contextlib.suppress(OSError, EOFError):
                 rebuild(*arguments, {**options, "authkey": key})._close.cancel()
                 _kept_objects.add(name)
     is_default = key == multiprocessing.current_process().authkey
@@ -50,11 +53,11 @@ def load_proxy(
     key_file: FileIdentity | None,
     is_default: bool,
 ) -> Any:
-    """Connect to an object of a manager. Pickles call this function.
+    """Recreate a manager proxy, and connect it to its manager. Called during unpickling.
 
     Args:
-        is_default: whether the key is that of the script's process. A worker then takes it as its
-            own, as a child process does, for the proxies that it finds inside shared objects.
+        is_default: whether the key is the script process's own ``authkey``. If so, a worker adopts
+            it like a child process, so that proxies nested inside shared objects work too.
     """
     if key_file is not None and (key := _read_key(key_file)) is not None:
         _key_files[key] = key_file

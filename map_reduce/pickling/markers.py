@@ -1,10 +1,12 @@
-"""Keeps the identity of markers, such as ``DELETED = object()``, in all processes of a job.
+"""Preserves the identity of sentinels, such as ``DELETED = object()``, across a job's processes.
 
-A marker is pickled with a token, and each process has one object for each token. Every ``object()``
-is a marker. An instance of a user's class is one if it was registered, and if its attributes are
-immutable or, for a class that compares by identity, a little built-in data. The client registers
-the instances that it sends with the functions. If such an instance arrives with other attributes
-than the registered one has, it is a copy, so no change is lost.
+The code calls these objects *markers*. A marker is pickled with a token, and each process has one
+object per token. Every plain ``object()`` is a marker. An instance of a user's class is a marker if
+it has been registered and its attributes are immutable. If the class compares by identity, a small
+amount of mutable built-in data is allowed too.
+
+The client registers the instances that it sends with the functions. If an unpickled instance has
+different attributes from the registered one, it becomes a separate copy, so no change is lost.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ ATOMS = frozenset((int, float, complex, str, bytes, bool, type(None)))
 """Types whose values are immutable and contain no other objects."""
 
 INSTANCES_MAX = 1000
-"""The most instances of one class that a registrar registers. More are ordinary data."""
+"""Maximum number of instances per class to register as markers. The rest are ordinary data."""
 
 PARTS_MAX = 100
-"""The most objects in the attributes of a marker that has lists, dicts or sets."""
+"""Maximum number of objects in the attributes of a marker that contains lists, dicts or sets."""
 
 _objects: dict[str, Any] = {}
 TOKENS: dict[int, str] = {}
-"""The tokens of registered markers, by ``id``."""
+"""Maps the ``id`` of each registered marker to its token."""
 
 
 def get_token(value: Any) -> str | None:
@@ -39,19 +41,19 @@ def get_token(value: Any) -> str | None:
 
 
 def find(token: str) -> Any:
-    """Return the marker that this process has for the token, or None."""
+    """Return the marker registered under ``token`` in this process, or None."""
     return _objects.get(token)
 
 
 def register(value: Any, token: str | None = None) -> str:
-    """Register a marker for the life of this process, and return its token."""
+    """Register a marker for the lifetime of this process, and return its token."""
     token = TOKENS.setdefault(id(value), token or os.urandom(12).hex())
     _objects.setdefault(token, value)
     return token
 
 
 def is_marker(value: Any) -> bool:
-    """Whether the object can be registered."""
+    """Return whether an object qualifies as a marker (a sentinel whose identity is preserved)."""
     kind: Any = type(value)
     if kind is object or not is_marker_class(kind):
         return kind is object
@@ -60,13 +62,13 @@ def is_marker(value: Any) -> bool:
 
 
 def has_containers(value: Any) -> bool:
-    """Whether the object is a marker with a list, a dict or a set in its attributes."""
+    """Return whether an object is a marker with a list, dict or set among its attributes."""
     return type(value) is not object and is_marker(value) and not _is_immutable(_get_state(value))
 
 
 @lru_cache(maxsize=1024)
 def is_marker_class(kind: Any) -> bool:
-    """Whether this is a user's class whose instances consist only of their attributes."""
+    """Return whether a class is user-defined, and its instances have no state but attributes."""
     bases = [base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing")]
     return (
         kind in bases
@@ -78,13 +80,13 @@ def is_marker_class(kind: Any) -> bool:
 
 
 class MarkerRegistrar:
-    """Registers the instances that compare by identity among the objects of a job's functions."""
+    """Registers the markers that compare by identity among the objects of a job's functions."""
 
     def __init__(self) -> None:
         self._counts: dict[type, int] = {}
 
     def consider(self, value: Any) -> None:
-        """Register the object if it is such an instance."""
+        """Register an object as a marker if it qualifies and compares by identity."""
         kind: Any = type(value)
         if is_marker_class(kind) and (count := self._counts.get(kind, 0)) < INSTANCES_MAX:
             self._counts[kind] = count + 1
@@ -100,14 +102,14 @@ def register_members(module: types.ModuleType) -> None:
 
 
 def register_by_name(module: types.ModuleType) -> None:
-    """Register the markers of a module that only workers import. Their names are their tokens."""
+    """Register the markers of a module that only workers import, using their names as tokens."""
     for name, value in iter_members(module):
         if is_marker(value):
             register(value, f"{module.__name__}:{name}")
 
 
 def iter_members(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
-    """Yield the attributes of a module and of its classes, with their names."""
+    """Yield (name, value) for each attribute of a module and of the classes that it defines."""
     for name, value in [*vars(module).items()]:
         yield name, value
         if issubclass(type(value), type) and value.__module__ == module.__name__:
@@ -115,7 +117,7 @@ def iter_members(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
 
 
 def reduce_marker(value: Any) -> Any:
-    """Return how to pickle a marker; NotImplemented for an instance that is not one."""
+    """Reduce a marker to its token. Return NotImplemented for an ordinary instance."""
     if type(value) is object:
         return load_object, (register(value),)
     token = TOKENS.get(id(value))
@@ -126,7 +128,7 @@ def reduce_marker(value: Any) -> Any:
 
 
 def load_object(token: str) -> Any:
-    """Return this process's ``object()`` for the token."""
+    """Return this process's ``object()`` marker for a token, creating it if necessary."""
     token = aliases.resolve(token)
     marker = _find_or_import(token)
     if marker is None:
@@ -135,7 +137,7 @@ def load_object(token: str) -> Any:
 
 
 def load_instance(token: str, arguments: tuple[Any, ...], state: Any) -> Any:
-    """Return this process's instance for the token, or a copy if its attributes differ."""
+    """Return this process's marker instance for a token, or a copy if the attributes differ."""
     token = aliases.resolve(token)
     marker = _find_or_import(token)
     if type(marker) is arguments[1] and _is_same(_get_state(marker), _flatten(state)):
@@ -164,7 +166,8 @@ def _flatten(state: tuple[dict[str, Any], dict[str, Any]]) -> tuple[Any, ...]:
 
 def _is_small_data(state: tuple[Any, ...]) -> bool:
     parts = [value for _, value in state]
-    for part in parts:  # the list grows
+    # This is a breadth-first search: the loop appends to the list that it iterates over.
+    for part in parts:
         kind = type(part)
         if kind in (tuple, list, dict, set, frozenset) and len(parts) + len(part) <= PARTS_MAX:
             parts += [*part, *part.values()] if kind is dict else part
@@ -174,7 +177,7 @@ def _is_small_data(state: tuple[Any, ...]) -> bool:
 
 
 def _is_same(first: Any, second: Any) -> bool:
-    """Compare built-in data, including the types of its parts and the order of dicts."""
+    """Compare built-in data strictly, including the types of elements and the order of dicts."""
     kind = type(first)
     if kind is not type(second):
         return False

@@ -1,7 +1,7 @@
 """Sends a ``numpy.memmap`` as a reference to its file, as joblib's own backends do.
 
-The worker maps the file itself, so nothing is copied, and calls see each other's writes. That needs
-workers on the script's machine. All other memmaps travel as copies (``memmaps.py``).
+The worker maps the file itself, so nothing is copied and calls see each other's writes. This
+requires workers on the script's machine. All other memmaps are sent as copies (``memmaps.py``).
 """
 
 from __future__ import annotations
@@ -17,17 +17,21 @@ from map_reduce.pickling.memmaps import find_root, locate_in_file
 from map_reduce.pickling.script_files import FileIdentity, stamp_file
 
 READ_ONLY_BYTES_MIN = 1 << 20
-"""A smaller read-only array is copied, because each private mapping takes a file descriptor."""
+"""Minimum size at which a read-only memmap is sent by reference.
+
+Smaller arrays are copied, because each private mapping uses a file descriptor.
+"""
 
 _shared_mappings: weakref.WeakValueDictionary[tuple[FileIdentity, int], mmap.mmap]
 _shared_mappings = weakref.WeakValueDictionary()
 
 
 def reduce_to_reference(array: Any) -> Any:
-    """Reduce a memmap, or a view of one. Return NotImplemented if it needs to be copied."""
+    """Reduce a memmap or its view to a file reference. Return NotImplemented to copy it instead."""
     root = find_root(array)
     is_writable = array.flags.writeable
-    if not isinstance(root, numpy.memmap) or root.mode == "c":  # "c" can differ from its file
+    # A copy-on-write memmap (mode "c") can differ from its file.
+    if not isinstance(root, numpy.memmap) or root.mode == "c":
         return NotImplemented
     if not is_writable and array.nbytes < READ_ONLY_BYTES_MIN:
         return NotImplemented
@@ -46,10 +50,10 @@ def map_array(
     strides: tuple[int, ...],
     is_shared: bool,
 ) -> Any:
-    """Return the array in the file. Pickles call this function.
+    """Map an array from a file. Called during unpickling.
 
     Args:
-        is_shared: whether writes reach the file. Otherwise they stay in this process.
+        is_shared: whether writes go to the file. Otherwise they are private to this process.
     """
     if not _is_present(file):
         raise OSError(f"{file[0]}, the file of a numpy.memmap, was deleted or replaced")

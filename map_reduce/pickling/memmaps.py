@@ -1,14 +1,14 @@
-"""Brings what functions write into a writable ``numpy.memmap`` to its file.
+"""Writes a function's changes to a writable ``numpy.memmap`` back to the underlying file.
 
-Such an array travels as a copy, like any other, together with its place in the file. Before a
-worker reports results, it writes the elements that have changed to that place, or warns that it
-cannot. Workers do not map the file for the functions: calls that use the array as scratch space
-would disturb each other, and a node that does not see the file could not even read the array.
+The array is sent as a copy, like any other array, together with its location in the file. Before a
+worker reports results, it writes the modified elements to that location, or warns that it cannot.
+Functions do not get a direct mapping of the file. Calls that use the array as scratch space would
+interfere with each other, and a node without access to the file could not even read the array.
 
-A call that only reads should not take time in proportion to the array. A large copy is a
-copy-on-write mapping, so only the pages that were written to are compared, where the system tells
-which these are. Nothing tells whether the script has written to the file, so an executor compares
-the whole file with its copy, but only once for all calls that were submitted by then.
+The cost of a read-only call should not grow with the size of the array. A large copy is a
+copy-on-write mapping, so only its dirty pages are compared if the operating system reports them.
+There is no way to detect the script's writes to the file. An executor therefore compares the whole
+file with its copy, but only once for all the calls that have been submitted so far.
 """
 
 from __future__ import annotations
@@ -32,15 +32,18 @@ from map_reduce.system.pages import find_written_pages
 from map_reduce.util.user_warnings import warn
 
 BLOCK_BYTES = 256 << 10
-"""Arrays are compared in blocks of whole rows, of at least this size. No page is larger."""
+"""Minimum size of the row blocks in which arrays are compared. At least as large as any page."""
 
 REFRESH_SHARE = 0.02
-"""Calls that were submitted before the last refresh can spend this share of their time on further
-ones. So they also notice what the script writes later, such as a flag that tells them to stop."""
+"""Fraction of the running time that can be spent on optional refreshes from a memmap's file.
+
+A refresh is optional for calls that were submitted before the previous one. It lets them notice the
+script's later writes, such as a stop flag.
+"""
 
 
 class ArrayPlace(NamedTuple):
-    """Where the elements of an array are. ``file`` is None if no worker can write there."""
+    """The location of an array's elements in a file. ``file`` is None if workers cannot write."""
 
     name: str
     file: FileIdentity | None
@@ -49,7 +52,7 @@ class ArrayPlace(NamedTuple):
 
 
 class _CopyOwner:
-    """The last ``base`` of a copy and of all its views, so it lives as long as any of them."""
+    """The root ``base`` of a memmap copy and its views, which lives as long as any of them."""
 
     def __init__(self, data: Any, place: ArrayPlace) -> None:
         self.data = data
@@ -58,7 +61,7 @@ class _CopyOwner:
 
 
 class _WatchedCopy:
-    """A worker's copy of an array, and the contents that it had when it last matched the file."""
+    """A worker's copy of a memmap, and a snapshot from when it last matched the file."""
 
     def __init__(self, owner: _CopyOwner) -> None:
         self.owner = weakref.ref(owner)
@@ -75,7 +78,7 @@ class _WatchedCopy:
         self._modified_ns: int | None = None
 
     def write_changes(self) -> None:
-        """Write the elements that have changed to the file, or warn that this is not possible."""
+        """Write the modified elements to the file, or warn if that is impossible."""
         data = self._as_rows(self._data)
         unchanged = self._as_rows(self._unchanged)
         changed = [at for at in self._list_written() if not _are_equal(data[at], unchanged[at])]
@@ -106,12 +109,12 @@ class _WatchedCopy:
             )
 
     def is_current(self, submitted_s: float) -> bool:
-        """Whether a call that was submitted at this time needs no refresh."""
+        """Return whether this copy is fresh enough for a call submitted at ``submitted_s``."""
         is_recent = submitted_s < self._refreshed_s <= time.time() < self._expires_s
         return is_recent and self._read_modified_ns() == self._modified_ns
 
     def refresh(self) -> None:
-        """Take over what has changed in the file. The copy's own changes must have been written."""
+        """Update this copy from the file. Its own changes must have been written first."""
         start_s = time.time()
         self._modified_ns = self._read_modified_ns()
         if (stored := self._map_place()) is not None:
@@ -125,7 +128,7 @@ class _WatchedCopy:
         self._expires_s = start_s + (time.time() - start_s) / REFRESH_SHARE
 
     def _list_written(self) -> list[slice]:
-        """Return the blocks that can have been written to."""
+        """Return the row blocks that might have been modified."""
         offsets = find_written_pages(self._data) if self._is_mapped else None
         if offsets is None:
             return self._blocks
@@ -134,7 +137,7 @@ class _WatchedCopy:
         return [self._blocks[number] for number in numpy.flatnonzero(numpy.bincount(numbers))]
 
     def _as_rows(self, array: Any) -> Any:
-        """Return a view of an array of the copy's shape, with the axes in the copy's order."""
+        """Return a view of ``array`` with its axes in this copy's memory order."""
         return numpy.atleast_1d((array.T if self._data.flags.fnc else array).squeeze())
 
     def _read_modified_ns(self) -> int | None:
@@ -144,7 +147,7 @@ class _WatchedCopy:
             return None
 
     def _map_place(self) -> Any:
-        """Return the rows in the file itself; None if this process cannot write to that file."""
+        """Map the array's rows from the file. Return None if this process cannot write to it."""
         _, stamp, offset, strides = self.place
         try:
             if stamp is None or script_files.stamp_file(stamp[0]) != stamp:
@@ -152,7 +155,8 @@ class _WatchedCopy:
             with open(stamp[0], "r+b") as file:
                 pages = mmap.mmap(file.fileno(), 0)
             stored: Any = numpy.ndarray(self._data.shape, self._data.dtype, pages, offset, strides)
-        except (OSError, ValueError, TypeError):  # the last two: the file has become too short
+        except (OSError, ValueError, TypeError):
+            # ValueError and TypeError mean that the file has been truncated.
             return None
         return self._as_rows(stored)
 
@@ -161,11 +165,11 @@ _lock = threading.RLock()
 _watched: list[_WatchedCopy] = []
 _running_calls: set[object] = set()
 _originals: weakref.WeakKeyDictionary[Any, mmap.mmap] = weakref.WeakKeyDictionary()
-"""A second mapping of each file in which copies have arrived. Each takes a file descriptor."""
+"""A second, unmodified mapping of each file that holds copies. Each uses a file descriptor."""
 
 
 def find_root(array: Any) -> Any:
-    """Return the memmap, or the owner of a copy, that has an array's elements; or else None."""
+    """Return the memmap or ``_CopyOwner`` that owns an array's memory, or None."""
     if array.base is None or not array.nbytes or array.dtype.hasobject:
         return None
     root = array
@@ -173,7 +177,8 @@ def find_root(array: Any) -> Any:
         base = getattr(root, "base", None)
         if isinstance(root, numpy.memmap) and isinstance(base, mmap.mmap):
             break
-        # An array would build its whole interface just to show that it has one.
+        # Check isinstance first, because hasattr would make an ndarray build its whole interface
+        # dict.
         if not (isinstance(base, numpy.ndarray) or hasattr(base, "__array_interface__")):
             return None
         root = base
@@ -181,14 +186,14 @@ def find_root(array: Any) -> Any:
 
 
 def locate_in_file(array: Any, root: Any) -> ArrayPlace:
-    """Return the place of an array whose root is a memmap."""
+    """Return the file location of an array that is backed by the memmap ``root``."""
     name = os.fspath(root.filename or "")
     file = script_files.stamp_mapping(root.base, root.ctypes.data, name)
     return ArrayPlace(name, file, root.offset + array.ctypes.data - root.ctypes.data, array.strides)
 
 
 def find_place(array: Any) -> ArrayPlace | None:
-    """Return the place of a writable memmap, or of a view of one; None for other arrays."""
+    """Return the file location of a writable memmap or a view of one, or None for other arrays."""
     if not array.flags.writeable or (root := find_root(array)) is None:
         return None
     if not isinstance(root, _CopyOwner):
@@ -208,14 +213,14 @@ def _get_steps(shape: tuple[int, ...], strides: tuple[int, ...]) -> list[int]:
 
 
 def reduce_array(array: Any) -> Any:
-    """Reduce an array that has a place in a file."""
+    """Reduce a writable memmap to a copy of its data and its location in the file."""
     place = find_place(array)
     assert place is not None
     return load_copy, (type(array), numpy.asarray(array).copy("A"), tuple(place))
 
 
 def load_copy(kind: Any, data: Any, place: tuple[Any, ...]) -> Any:
-    """Return an array that remembers its place. Pickles call this function."""
+    """Return a copy of a memmap that remembers its file location. Called during unpickling."""
     owner = _CopyOwner(data, ArrayPlace(*place))
     if PROCESS.is_worker:
         with _lock:
@@ -226,7 +231,7 @@ def load_copy(kind: Any, data: Any, place: tuple[Any, ...]) -> Any:
 
 
 def write_changes() -> None:
-    """Write the changed elements of all copies to their files, and forget the unused copies."""
+    """Write the changes in all memmap copies to their files, and stop tracking unused copies."""
     with _lock:
         copies = [*_watched]
         _watched[:] = [copy for copy in copies if copy.owner() is not None]
@@ -236,8 +241,11 @@ def write_changes() -> None:
 
 @contextlib.contextmanager
 def current_copies(submitted_s: float) -> Iterator[None]:
-    """Let a call of an executor see what the script wrote to the files before it submitted the
-    call, and what workers have written, in the copies that outlast calls."""
+    """Wrap an executor call, first refreshing the memmap copies that persist between calls.
+
+    The call then sees what the script wrote to the files before submitting it, and what workers
+    have written.
+    """
     call = object()
     with _lock:
         if not _running_calls:
@@ -260,7 +268,7 @@ def _refresh_copies(submitted_s: float) -> None:
 
 
 def _map_original(data: Any) -> Any:
-    """If an array has arrived in a copy-on-write mapping, return it in a second one; else None."""
+    """Return the unmodified contents of a copy-on-write array via a second mapping, or None."""
     if (found := buffers.find_mapping(data)) is None:
         return None
     mapping, path, offset = found
@@ -270,22 +278,28 @@ def _map_original(data: Any) -> Any:
 
 
 def _write_block(target: Any, unchanged: Any, present: Any) -> bool:
-    """Write the changed elements, and return whether someone else has changed any of them."""
+    """Write a block's modified elements, and return whether another writer also changed any."""
     has_conflict = False
     for stored, old, new in zip(*map(_as_bits, (target, unchanged, present)), strict=True):
         changed = old != new
-        has_conflict |= (changed & (stored != old)).any()  # even if equal: both can have added 1
+        # It is a conflict even if the new values are equal: both writers might have added 1.
+        has_conflict |= (changed & (stored != old)).any()
         numpy.copyto(stored, new, where=changed)
     return has_conflict
 
 
 def _touch(path: str) -> None:
-    """Tell other workers of a write. Writing through a mapping need not change the file's time."""
+    """Update a file's modification time, to notify other workers of a write.
+
+    Writing through a memory mapping does not always update it.
+    """
     now_ns = time.time_ns()
-    with contextlib.suppress(OSError):  # then they notice it with their next refresh
+    # If this fails, the other workers notice the write at their next refresh.
+    with contextlib.suppress(OSError):
         try:
             os.utime(path, ns=(now_ns, now_ns))
-        except PermissionError:  # only the owner can set an exact time
+        except PermissionError:
+            # Only the file's owner can set an explicit timestamp.
             os.utime(path)
 
 
@@ -294,7 +308,7 @@ def _are_equal(first: Any, second: Any) -> bool:
 
 
 def _as_bits(array: Any) -> Iterator[Any]:
-    """Yield a view of each field, in a type whose values are equal if their bytes are."""
+    """Yield a view of each field of an array, with a dtype that compares bit for bit."""
     if array.dtype.names:
         for name in array.dtype.names:
             yield from _as_bits(array[name])

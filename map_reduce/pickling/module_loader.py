@@ -1,12 +1,13 @@
-"""Imports the user's modules in a worker process from the sources that came with the job.
+"""Imports the user's modules in a worker process, from the sources that were sent with the job.
 
-The modules are really imported here. Objects that they create on import exist, such as a lock, a
-registry or a connection, and functions and classes are found by name. ``__file__`` is the path on
-the script's machine.
+These are real imports. Objects that a module creates on import, such as locks, registries and
+connections, therefore exist, and functions and classes can be found by name. ``__file__`` is the
+path on the script's machine.
 
-An import that worked in the script can fail here, because this node lacks a package or a file. Then
-only the statement that failed is skipped. The state contains the data that it would have made. If
-code needs anything else from it, ``ProcessState.explain`` says why it is missing.
+An import that worked in the script can fail in a worker, because the node is missing a package or
+a file. In that case only the failing statement is skipped. The restored module state supplies the
+data that the statement would have created. If code needs anything else from the statement,
+``ProcessState.explain`` reports why it is missing.
 """
 
 from __future__ import annotations
@@ -33,38 +34,40 @@ ENDLESS_IMPORT = (
     '`if __name__ == "__main__":`, or move the functions of the job to another module'
 )
 
-FUTURE_FLAGS = 0x1FF0000  # flags of code objects that ``from __future__ import`` sets
+# Mask of the code object flags that ``from __future__ import`` can set.
+FUTURE_FLAGS = 0x1FF0000
 
 
 class ModuleSource(NamedTuple):
-    """A module as it is sent to nodes."""
+    """A user module in the form in which it is sent to nodes."""
 
     name: str
     file: str | None
     folders: Sequence[str] | None
-    """The folders of a package's modules; None for other modules."""
+    """The ``__path__`` of a package, or None for a plain module."""
     code: bytes
-    """Marshalled and compressed; empty for a namespace package, and if there are ``contents``."""
+    """Marshalled, compressed bytecode. Empty for namespace packages, or if ``contents`` is used."""
     text: bytes
-    """Compressed source text; empty if there is none."""
+    """Compressed source code, or empty if the source is unavailable."""
     contents: Mapping[str, bytes]
-    """Pickled values by name, if no source file can make the module."""
+    """Pickled globals by name, for a module that cannot be recreated from a source file."""
     is_loaded: bool
-    """Whether the script had imported it."""
+    """Whether the script had imported the module."""
 
 
 def cache_source_lines(file: str, lines: list[str]) -> None:
-    """Show these lines in tracebacks, whatever file has this name on this machine."""
+    """Make tracebacks show ``lines`` for ``file``, even if a different local file has that path."""
     linecache.cache[file] = (sum(map(len, lines)), None, lines, file)
 
 
 class BundleFinder:
-    """Finds the modules that came with a job (see :class:`importlib.abc.MetaPathFinder`)."""
+    """A :class:`importlib.abc.MetaPathFinder` for the modules that were sent with a job."""
 
     def __init__(self, sources: Sequence[ModuleSource]) -> None:
         self._sources = {source.name: source for source in sources}
         for source in sources:
-            # The script had its own module instead of one of Python's or of this library's.
+            # The user's module can shadow one that is already imported here, from the standard
+            # library or this library.
             sys.modules.pop(source.name, None)
 
     def find_spec(
@@ -83,7 +86,7 @@ class BundleFinder:
 
 
 class BundleLoader(importlib.machinery.SourceFileLoader):
-    """Makes a module from the sent source. Data files beside it are read on this machine."""
+    """Loads a module from the source sent with the job. Its data files are read from local disk."""
 
     def __init__(self, source: ModuleSource) -> None:
         super().__init__(source.name, source.file or "")
@@ -111,7 +114,8 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
             exec(code, vars(module))
         except (Exception, SystemExit) as error:
             if not source.is_loaded or text is None:
-                raise  # the script would have received the same error
+                # The script would have raised the same error.
+                raise
             self._run_remaining(module, code, text, error)
         if not source.is_loaded:
             markers.register_by_name(module)
@@ -119,7 +123,7 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
     def _run_remaining(
         self, module: types.ModuleType, code: types.CodeType, text: str, error: BaseException
     ) -> None:
-        """Run the statements after the one that failed."""
+        """Run a module's remaining top-level statements after one of them has failed."""
         import ast
 
         line = _failing_line(code, error)
@@ -143,8 +147,10 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
 
 
 def find_endless_import(message: str) -> str:
-    """Return :data:`ENDLESS_IMPORT` as this message contains it, or "". The errors of nested jobs
-    arrive as text."""
+    """Extract the :data:`ENDLESS_IMPORT` error from a message, or return "".
+
+    This searches the text because errors from nested jobs are received as strings.
+    """
     import re
 
     found = re.search(r"\S+".join(map(re.escape, ENDLESS_IMPORT.split("{}"))), message)
@@ -152,7 +158,7 @@ def find_endless_import(message: str) -> str:
 
 
 def _failing_line(code: types.CodeType, error: BaseException) -> int:
-    """Return the line of a module at which running it has failed."""
+    """Return the number of the line in a module's top-level code that raised ``error``, or 0."""
     traceback = error.__traceback__
     while traceback is not None:
         if traceback.tb_frame.f_code is code:

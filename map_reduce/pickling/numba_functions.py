@@ -1,7 +1,7 @@
-"""Pickles functions with ``numba.njit(cache=True)``, whose own pickles lose the cache.
+"""Pickles ``numba.njit(cache=True)`` functions, for which numba's own pickling disables the cache.
 
-numba compiles the values of global variables into the code, and its cache does not notice when they
-change. Workers must use the values that the script has now, so these become part of the key.
+numba compiles the values of global variables into the code, and its cache does not detect when they
+change. Workers must use the script's current values, so these are added to numba's cache key.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SourceStamp = tuple[int, int] | None
 
 
 def reduce_dispatcher(dispatcher: Any) -> Any:
-    """Return how to make the function again with its cache; NotImplemented if it has none."""
+    """Reduce a numba function so that it keeps its cache. Return NotImplemented if it has none."""
     if not dispatcher.stats.cache_path:
         return NotImplemented
     function = dispatcher.py_func
@@ -37,11 +37,15 @@ def reduce_dispatcher(dispatcher: Any) -> Any:
 
 
 def make_dispatcher(kind: Any, state: dict[str, Any], stamp: SourceStamp, digest: bytes) -> Any:
-    """Make the function as numba does, but turn on the cache before anything is compiled. The cache
-    belongs to the source file, so it stays off if this machine has another version of that file."""
+    """Recreate a numba function, enabling its cache before anything is compiled.
+
+    The cache is tied to the source file, so it stays disabled if this machine has a different
+    version of that file.
+    """
     dispatcher = kind._rebuild(**state | {"sigs": [], "can_compile": True})
     if stamp is not None and stamp == _stamp_source(state["py_func"]):
-        with contextlib.suppress(RuntimeError):  # this user can write to none of numba's folders
+        # numba raises RuntimeError if none of its cache folders is writable.
+        with contextlib.suppress(RuntimeError):
             dispatcher.enable_caching()
             if digest:
                 get_key = dispatcher._cache._index_key
@@ -55,7 +59,7 @@ def make_dispatcher(kind: Any, state: dict[str, Any], stamp: SourceStamp, digest
 
 
 def _iter_frozen_values(function: types.FunctionType, seen: set[Any]) -> Iterator[Any]:
-    """Yield the data in the user's globals that this function reads, and those that it calls."""
+    """Yield the values of the user's globals that a function or its callees read."""
     seen.add(function)
     for path in (path for code in inner_code(function.__code__) for path in read_code(code).paths):
         value = function.__globals__.get(path[0], len)
@@ -67,7 +71,8 @@ def _iter_frozen_values(function: types.FunctionType, seen: set[Any]) -> Iterato
             if called not in seen and is_user_module(owning_module(called.__globals__)):
                 yield from _iter_frozen_values(called, seen)
                 if called.__code__.co_filename != function.__code__.co_filename:
-                    yield _stamp_source(called)  # numba watches only the function's own file
+                    # numba checks only the function's own source file for changes.
+                    yield _stamp_source(called)
         elif not callable(value) and not isinstance(value, types.ModuleType):
             yield value
 
