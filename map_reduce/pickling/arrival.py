@@ -134,7 +134,7 @@ def _prepare_addition(bundle: CodeBundle, kept: set[str]) -> CodeBundle:
     settings = {**bundle.settings, **process_settings.capture_settings()}
     settings["logging"] = bundle.settings["logging"] and without_changed(bundle.settings["logging"])
     installed = dict(
-        one for one in bundle.installed.items() if one not in PROCESS.installed_changes
+        entry for entry in bundle.installed.items() if entry not in PROCESS.installed_changes
     )
     bundle = bundle._replace(sources=sources, settings=settings, installed=installed)
     _serve_sources(bundle)
@@ -204,7 +204,7 @@ def _load_bundle(bundle: CodeBundle) -> None:
             rest = pickle.loads(pickled)
         except MemoryError:
             raise
-        except Exception:  # noqa: BLE001, S112  code that uses these names gets a NameError
+        except Exception:  # noqa: BLE001, S112  code that uses these names raises NameError
             continue
         for name, value in rest.items():
             vars(PROCESS.main).setdefault(name, value)
@@ -240,16 +240,17 @@ def find_unloadable_variable(functions: bytes, own_buffers: Sequence[memoryview]
     except (Exception, SystemExit):  # noqa: BLE001  a user's __setstate__ can raise anything
         from map_reduce.util.bytecode import global_names
 
-        unfinished = [part for parts in (*unpickler.metastack, unpickler.stack) for part in parts]
-        for at in range(len(unfinished) - 1, -1, -1):
-            before = unfinished[:at]
-            after = unfinished[at + 1 :]
-            if unfinished[at] is rebuild.fill_function and len(after) > 3:
+        stack = [part for parts in (*unpickler.metastack, unpickler.stack) for part in parts]
+        # Search from the top of the stack for the function or cell that was being filled.
+        for index in range(len(stack) - 1, -1, -1):
+            before = stack[:index]
+            after = stack[index + 1 :]
+            if stack[index] is rebuild.fill_function and len(after) > 3:
                 names = global_names(after[0].__code__)
                 return next(
                     (item for item in after[:0:-1] if type(item) is str and item in names), ""
                 )
-            if unfinished[at] is rebuild.fill_cell:
+            if stack[index] is rebuild.fill_cell:
                 code = next(item for item in reversed(before) if isinstance(item, types.CodeType))
                 cells = [
                     item for item in before[before.index(code) :] if type(item) is types.CellType
@@ -278,10 +279,10 @@ def _place_lines(pieces: Sequence[tuple[int, str]]) -> list[str]:
     """Return a file's lines, with each source fragment at its original line number."""
     lines: list[str] = []
     for first, text in pieces:
-        piece = text.splitlines(keepends=True)
-        last = first - 1 + len(piece)
+        fragment = text.splitlines(keepends=True)
+        last = first - 1 + len(fragment)
         lines += ["\n"] * (last - len(lines))
-        lines[first - 1 : last] = piece
+        lines[first - 1 : last] = fragment
     return lines
 
 

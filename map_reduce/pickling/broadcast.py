@@ -38,8 +38,8 @@ class Broadcast(Mapping[Any, Any]):
     """A mapping of a job's results (built-in data only) that is cheap to pickle."""
 
     def __init__(self, parts: Parts, job_id: str) -> None:
-        whole = b"".join(data for data, _ in parts), sum(records for _, records in parts)
-        self._contents: Parts | dict[Any, Any] = [whole]
+        merged = b"".join(data for data, _ in parts), sum(records for _, records in parts)
+        self._contents: Parts | dict[Any, Any] = [merged]
         self._job_id = job_id
         self._lock = threading.Lock()
 

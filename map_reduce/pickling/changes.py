@@ -78,12 +78,12 @@ def encode_change(value: Any, dumps: Callable[[Any], bytes], owners: tuple[Any, 
 def has_plain_state(value: Any) -> bool:
     """Return whether an object's entire state consists of its attributes."""
     kind = type(value)
-    own = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
+    pickle_methods = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__")
     return (
         kind.__flags__ & _DEFINED_IN_PYTHON != 0
         and not isinstance(value, type)
         and hasattr(value, "__dict__")
-        and all(getattr(kind, name, None) is getattr(object, name, None) for name in own)
+        and all(getattr(kind, name, None) is getattr(object, name, None) for name in pickle_methods)
         and not issubclass(kind, list | dict | set | tuple | BaseException)
     )
 
@@ -134,7 +134,10 @@ def _update_in_place(current: Any, value: Any) -> Any:
         "collections",
     ):
         current.clear()
-        current.extend(value) if isinstance(current, deque) else current.update(value)
+        if isinstance(current, deque):
+            current.extend(value)
+        else:
+            current.update(value)
     elif has_plain_state(current) and not copyreg._slotnames(type(current)):  # type: ignore[attr-defined]
         vars(current).clear()
         vars(current).update(vars(value))
@@ -151,19 +154,19 @@ class _ComparingFile(io.RawIOBase):
     """A write-only file that raises as soon as its data differs from the expected bytes."""
 
     def __init__(self, expected: bytes) -> None:
-        self._left = memoryview(expected)
+        self._remaining = memoryview(expected)
 
     def write(self, data: Any) -> int:
         # Pickle passes large arrays as buffers instead of bytes.
         data = memoryview(data).cast("B")
         size = len(data)
-        if self._left[:size] != data:
+        if self._remaining[:size] != data:
             raise _PickleMismatch
-        self._left = self._left[size:]
+        self._remaining = self._remaining[size:]
         return size
 
     def is_complete(self) -> bool:
-        return not self._left
+        return not self._remaining
 
 
 def _pickles_to(value: Any, expected: bytes) -> bool:

@@ -118,9 +118,9 @@ def find_type_reducer(kind: Any) -> Callable[[Any], Any] | None:
 
 def search_modules(value: Any, name: str | None) -> tuple[types.ModuleType, str] | None:
     """Search the loaded modules for an object. Return its module and name, or None."""
-    place: tuple[types.ModuleType, str] | None
-    place = load_cloudpickle()._lookup_module_and_qualname(value, name)
-    return place
+    location: tuple[types.ModuleType, str] | None
+    location = load_cloudpickle()._lookup_module_and_qualname(value, name)
+    return location
 
 
 def is_sent_by_value(module: types.ModuleType) -> bool:

@@ -21,9 +21,9 @@ def reduce_ctypes_type(value: Any, ctypes: Any) -> tuple[Any, tuple[Any, ...]] |
     if value.__qualname__ == "CFUNCTYPE.<locals>.CFunctionType":
         return ctypes.CFUNCTYPE, (value._restype_, *value._argtypes_)
     orders = "__ctype_le__", "__ctype_be__"
-    own, other = orders if sys.byteorder == "little" else reversed(orders)
-    if get_static_attribute(value, other) is value:
-        return getattr, (getattr(value, own), other)
+    native, swapped = orders if sys.byteorder == "little" else reversed(orders)
+    if get_static_attribute(value, swapped) is value:
+        return getattr, (getattr(value, native), swapped)
     return None
 
 

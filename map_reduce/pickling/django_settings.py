@@ -58,9 +58,10 @@ def capture_setup(dumps: Dumps) -> tuple[str, dict[str, Any], bool] | None:
         return None
     values = _split_overrides(settings)[1]
     apps = sys.modules["django.apps"].apps
-    if apps.ready:  # so that the user's own applications are sent
-        own = [app.models_module or app.module for app in apps.get_app_configs()]
-        dumps([module for module in own if is_user_module(module)])
+    if apps.ready:
+        # Pickling the user's apps causes their modules to be sent with the job.
+        app_modules = [app.models_module or app.module for app in apps.get_app_configs()]
+        dumps([module for module in app_modules if is_user_module(module)])
     return get_module_name(), encode_options(values, dumps), apps.ready
 
 
@@ -281,14 +282,17 @@ def _activate(active: Mapping[str, Any], settings: Any) -> None:
     if "language" in active:
         translations: Any = importlib.import_module(_TRANSLATIONS)
         language = active["language"]
-        translations.activate(language) if language else translations.deactivate_all()
+        if language:
+            translations.activate(language)
+        else:
+            translations.deactivate_all()
         get_default = partial(translations.translation, settings.LANGUAGE_CODE)
         translations._active = _share_among_threads(translations._active, get_default)
 
 
 def _share_among_threads(local: Any, get_default: Callable[[], Any]) -> Any:
     """Return a Django thread-local in which all threads and tasks inherit this thread's value."""
-    first = local.value
+    initial = local.value
 
     class InheritedLocal(type(local)):  # type: ignore[misc]
         def __getattr__(self, name: str) -> Any:
@@ -297,7 +301,7 @@ def _share_among_threads(local: Any, get_default: Callable[[], Any]) -> Any:
             except AttributeError:
                 if name != "value":
                     raise
-                return first
+                return initial
 
         def __delattr__(self, name: str) -> None:
             setattr(self, name, get_default())

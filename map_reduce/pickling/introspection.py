@@ -111,9 +111,9 @@ def get_annotations(value: Any) -> dict[str, Any]:
 
     try:
         return dict(annotationlib.get_annotations(value))
-    except Exception:  # noqa: BLE001  most often a name that only type checkers import
-        text = annotationlib.Format.STRING
-        return dict(annotationlib.get_annotations(value, format=text))
+    except Exception:  # noqa: BLE001  usually a name that is imported only for type checking
+        string_format = annotationlib.Format.STRING
+        return dict(annotationlib.get_annotations(value, format=string_format))
 
 
 def globals_in_annotations(

@@ -251,7 +251,7 @@ def _set_logger(
     import logging
 
     logger = logging.getLogger(name)
-    removed = [one for one in logger.handlers if one in _ADDED or (forwards and handlers)]
+    removed = [old for old in logger.handlers if old in _ADDED or (forwards and handlers)]
     for handler in removed:
         logger.removeHandler(handler)
         if isinstance(handler, logging.FileHandler):
@@ -307,8 +307,8 @@ def _make_stand_ins(
     others = []
     separate: tuple[int, ...] = ()
     for handler in handlers:
-        twin = next((one for one in imported if _describe_kind(one) == handler.kind), None)
-        imported = [one for one in imported if one is not twin]
+        twin = next((added for added in imported if _describe_kind(added) == handler.kind), None)
+        imported = [added for added in imported if added is not twin]
         if twin is not None and _writes_to_memory(twin):
             # Keep an in-memory handler. A call might read its contents, and nothing else sees them.
             kept.append(twin)
@@ -377,5 +377,10 @@ def _make_formatter(handler: _ScriptHandler) -> logging.Formatter | None:
 
     if (line := handler.line_format) is None:
         return None
-    style = "%" if "%(" in line else "{" if "{" in line else "$"
+    if "%(" in line:
+        style = "%"
+    elif "{" in line:
+        style = "{"
+    else:
+        style = "$"
     return logging.Formatter(line, handler.date_format, style, validate=False)  # type: ignore[arg-type]

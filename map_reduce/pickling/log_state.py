@@ -65,7 +65,7 @@ class WorkerFormatter:
         self._formatter = formatter
         self._state = FormatterState(formatter)
         self._script_digest = script_digest
-        self._has_counted = False
+        self._is_stateful = False
         self.has_matched = self._state.digest() == script_digest
 
     def __call__(self, record: LogRecord) -> str | None:
@@ -73,8 +73,8 @@ class WorkerFormatter:
         before = self._state.digest()
         # Compare again, because the job's variables are restored after logging is configured.
         self.has_matched |= before == self._script_digest
-        if self._has_counted or not self.has_matched:
+        if self._is_stateful or not self.has_matched:
             return None
         text = self._formatter.format(record)
-        self._has_counted = self._state.digest() != before
-        return None if self._has_counted else text
+        self._is_stateful = self._state.digest() != before
+        return None if self._is_stateful else text

@@ -81,17 +81,20 @@ class _WatchedCopy:
         """Write the modified elements to the file, or warn if that is impossible."""
         data = self._as_rows(self._data)
         unchanged = self._as_rows(self._unchanged)
-        changed = [at for at in self._list_written() if not _are_equal(data[at], unchanged[at])]
+        changed = [
+            block for block in self._list_written() if not _are_equal(data[block], unchanged[block])
+        ]
         if not changed:
             return
         stored = self._map_place()
         name = self.place.name or "a file without a name"
         has_conflict = False
         for block in changed:
-            present = data[block].copy()  # other threads can go on writing
+            # Take a snapshot, because other threads might still be writing to the block.
+            snapshot = data[block].copy()
             if stored is not None:
-                has_conflict |= _write_block(stored[block], unchanged[block], present)
-            unchanged[block] = present
+                has_conflict |= _write_block(stored[block], unchanged[block], snapshot)
+            unchanged[block] = snapshot
         if stored is None:
             warn(
                 f"a function wrote to the numpy.memmap of {name}, but these writes do not reach "
@@ -199,11 +202,11 @@ def find_place(array: Any) -> ArrayPlace | None:
     if not isinstance(root, _CopyOwner):
         return locate_in_file(array, root) if root.mode in ("r+", "w+") else None
     distance = array.ctypes.data - root.data.ctypes.data
-    if _get_steps(root.data.shape, root.place.strides) == _get_steps(
-        root.data.shape, root.data.strides
-    ):
+    file_strides = _get_steps(root.data.shape, root.place.strides)
+    copy_strides = _get_steps(root.data.shape, root.data.strides)
+    if file_strides == copy_strides:
         return root.place._replace(offset=root.place.offset + distance, strides=array.strides)
-    layouts = [(one.shape, one.strides, one.dtype) for one in (array, root.data)]
+    layouts = [(view.shape, view.strides, view.dtype) for view in (array, root.data)]
     is_whole = not distance and layouts[0] == layouts[1]
     return root.place if is_whole else root.place._replace(file=None)
 

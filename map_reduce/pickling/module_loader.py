@@ -133,15 +133,16 @@ class BundleLoader(importlib.machinery.SourceFileLoader):
             decorators = getattr(statement, "decorator_list", ())
             if min([statement.lineno, *(above.lineno for above in decorators)]) <= line:
                 continue
-            alone = ast.Module([statement], [])
+            single = ast.Module([statement], [])
             try:
-                exec(compile(alone, code.co_filename, "exec", flags, True), vars(module))
-            except (Exception, SystemExit) as another:  # noqa: BLE001  see the module's docstring
-                self._record_failure(statement.lineno, another)
+                exec(compile(single, code.co_filename, "exec", flags, True), vars(module))
+            except (Exception, SystemExit) as failure:  # noqa: BLE001  see the module's docstring
+                self._record_failure(statement.lineno, failure)
 
     def _record_failure(self, line: int, error: BaseException) -> None:
-        if isinstance(error, FunctionError) and (said := find_endless_import(str(error))):
-            raise FunctionError(said) from None  # later statements would lack the job's results
+        if isinstance(error, FunctionError) and (message := find_endless_import(str(error))):
+            # Do not continue, because later statements would be missing the job's results.
+            raise FunctionError(message) from None
         file = os.path.basename(self._source.file or self._source.name)
         PROCESS.problems.append(ImportFailure(file, line, PROCESS.describe(error)))
 
