@@ -1,22 +1,21 @@
-"""Pickles the objects that plain pickle cannot save, or cannot load again.
+"""Pickles objects that the standard pickle module cannot save, or cannot load again.
 
-To load an object, pickle calls
-``__new__`` with the class alone, and then looks for ``__setstate__`` in an object that has no
-attributes yet. This fails for two common kinds of classes::
+To load an object, pickle calls ``__new__`` with only the class, and then looks up ``__setstate__``
+on an object that has no attributes yet. This fails for two common kinds of classes::
 
     class Proxy:                                    class Tagged(str):
         def __getattr__(self, name):                    def __new__(cls, text, tag):
             return getattr(self.wrapped, name)              ...
 
-It also fails for exceptions whose ``__init__`` takes other arguments than ``args``, and for objects
-with slots whose ``__setattr__`` refuses changes.
+It also fails for exceptions whose ``__init__`` takes arguments other than ``args``, and for objects
+with slots whose ``__setattr__`` rejects assignments.
 
-If such a class does not define its own pickling, the built-in type from which it inherits makes the
-object, and the attributes are set directly.
+Unless such a class defines its own pickling, the object is created by its built-in base type, and
+its attributes are set directly.
 
-Rows of ``sqlite3`` do not pickle either. They are made again with the same names and values.
+``sqlite3`` rows cannot be pickled either. They are recreated from their column names and values.
 
-Finite iterators and the views of dicts are pickled as the items that they yield.
+Finite iterators and dict views are pickled as lists of their items.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ _BASES: Mapping[type, Callable[[Any], Any] | None] = {
     float: float.__float__,
     tuple: lambda value: tuple(tuple.__iter__(value)),
 }
-"""Types from which a class can inherit, with functions that return an object's plain value."""
+"""Supported built-in base types, each with a function that extracts an instance's base value."""
 
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 
@@ -61,7 +60,7 @@ _ENDLESS = (itertools.count, itertools.cycle, itertools.repeat)
 
 @lru_cache(maxsize=1024)
 def needs_custom_reduce(kind: Any) -> bool:
-    """Whether :func:`reduce_object` should pickle objects of this type."""
+    """Return whether instances of a type must be pickled with :func:`reduce_object`."""
     if _is_sqlite_row(kind):
         return True
     if not kind.__flags__ & _DEFINED_IN_PYTHON:
@@ -82,8 +81,10 @@ def needs_custom_reduce(kind: Any) -> bool:
 
 
 def loses_attributes(kind: Any) -> bool:
-    """Whether the user's class inherits a way to be pickled that leaves out its attributes, as that
-    of dates, decimal numbers, paths and arrays of numpy does."""
+    """Return whether a user's class inherits a ``__reduce__`` that drops instance attributes.
+
+    This affects subclasses of dates, decimals, paths and NumPy arrays, for example.
+    """
     if not kind.__dictoffset__ or issubclass(kind, BaseException) or not is_user_class(kind):
         return False
     definer = next((base for base in kind.__mro__ if "__reduce__" in vars(base)), object)
@@ -96,8 +97,11 @@ def loses_attributes(kind: Any) -> bool:
 
 
 def find_constants(kind: Any) -> Mapping[int, tuple[str, str]]:
-    """Return where the class's own module, or the package around it, has objects of this type, by
-    ``id``, if it is installed and such objects equal only themselves."""
+    """Find the instances of a class that are globals of its module or top-level package.
+
+    Returns (module, name) by ``id``. The result is empty unless the class is from an installed
+    package and compares by identity.
+    """
     module = sys.modules.get(kind.__module__)
     is_plain = (
         kind.__flags__ & _DEFINED_IN_PYTHON
@@ -117,8 +121,10 @@ def find_constants(kind: Any) -> Mapping[int, tuple[str, str]]:
 
 @lru_cache(maxsize=1024)
 def is_unloadable(kind: Any) -> bool:
-    """Whether pickle can save objects of this type, but not load them: it would call ``__new__``
-    without the arguments that it needs."""
+    """Return whether pickle can save instances of a type, but cannot load them.
+
+    Loading fails because pickle calls ``__new__`` without its required arguments.
+    """
     overridden = [
         name
         for name in _PICKLE_METHODS
@@ -130,7 +136,7 @@ def is_unloadable(kind: Any) -> bool:
 
 
 def reduce_object(value: Any) -> tuple[Any, ...]:
-    """Return the object in the form that ``__reduce__`` returns."""
+    """Reduce an object that default pickling cannot handle, in the format of ``__reduce__``."""
     kind: Any = type(value)
     if _is_sqlite_row(kind):
         return make_row, (tuple(value.keys()), tuple(value))
@@ -147,7 +153,7 @@ def reduce_object(value: Any) -> tuple[Any, ...]:
 
 
 def attributes_and_slots(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the attributes in an object's dict, and those in its slots."""
+    """Return an object's ``__dict__`` entries and its slot values, as two dicts."""
     kind = type(value)
     get = object.__getattribute__
     attributes = dict(get(value, "__dict__")) if kind.__dictoffset__ else {}
@@ -155,13 +161,14 @@ def attributes_and_slots(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     for name in copyreg._slotnames(kind):  # type: ignore[attr-defined]
         try:
             slots[name] = get(value, name)
-        except AttributeError:  # the slot has no value yet
+        except AttributeError:
+            # The slot has not been assigned yet.
             continue
     return attributes, slots
 
 
 def has_default_pickling(kind: type) -> bool:
-    """Whether the class has none of the methods that change how its objects are pickled."""
+    """Return whether a class overrides none of the pickling methods, such as ``__reduce__``."""
     return all(
         get_static_attribute(kind, name) is get_static_attribute(object, name)
         for name in _PICKLE_METHODS
@@ -169,13 +176,14 @@ def has_default_pickling(kind: type) -> bool:
 
 
 def make_object(base: type, kind: type, arguments: tuple[Any, ...], use_own_new: bool) -> Any:
-    """Make an object without its attributes. ``use_own_new``: call the class's own ``__new__``."""
+    """Create an object without attributes, using ``kind.__new__`` only if ``use_own_new`` is
+    set."""
     new: Callable[..., Any] = kind.__new__ if use_own_new else base.__new__
     return new(kind, *arguments)
 
 
 def fill_object(value: Any, state: tuple[Mapping[str, Any], Mapping[str, Any]]) -> None:
-    """Set the object's attributes."""
+    """Set an object's ``__dict__`` entries and slots, bypassing its ``__setattr__``."""
     attributes, slots = state
     if attributes:
         object.__getattribute__(value, "__dict__").update(attributes)
@@ -184,7 +192,7 @@ def fill_object(value: Any, state: tuple[Mapping[str, Any], Mapping[str, Any]]) 
 
 
 def make_row(names: tuple[str, ...], values: tuple[Any, ...]) -> Any:
-    """Make a :class:`sqlite3.Row`."""
+    """Create a :class:`sqlite3.Row` from column names and values."""
     import sqlite3
 
     return sqlite3.Row(_make_cursor(names), values)
@@ -192,7 +200,7 @@ def make_row(names: tuple[str, ...], values: tuple[Any, ...]) -> Any:
 
 @lru_cache(maxsize=64)
 def _make_cursor(names: tuple[str, ...]) -> Any:
-    """Return a cursor with these column names, because a row takes its names from one."""
+    """Return a cursor with the given column names, from which a ``sqlite3.Row`` takes its keys."""
     import sqlite3
 
     columns = ", ".join('null as "' + name.replace('"', '""') + '"' for name in names)
@@ -204,32 +212,33 @@ def _is_sqlite_row(kind: type) -> bool:
 
 
 def builtin_base(kind: type) -> Any:
-    """Return the nearest base class that is not defined in Python."""
+    """Return the first class in the MRO that is not defined in Python."""
     return next(base for base in kind.__mro__ if not base.__flags__ & _DEFINED_IN_PYTHON)
 
 
 def _is_python_method(kind: type, name: str) -> bool:
-    """Whether a ``def`` statement has made this method."""
+    """Return whether a class's method is implemented in Python."""
     method = get_static_attribute(kind, name)
     return isinstance(getattr(method, "__func__", method), types.FunctionType)
 
 
 @lru_cache(maxsize=1024)
 def _new_needs_arguments(kind: Any, base: Any) -> bool:
-    """Whether its ``__new__`` needs more arguments than its base would get."""
+    """Return whether ``kind.__new__`` requires more arguments than ``base.__new__`` receives."""
     new = get_static_attribute(kind, "__new__")
     function = unwrap(new.__func__ if isinstance(new, staticmethod) else new)
     if not isinstance(function, types.FunctionType):
         return False
     passed = 1 if _BASES.get(base) is None else 2
-    code = function.__code__  # inspect.signature would evaluate the annotations on Python 3.14
+    # Avoid inspect.signature, which evaluates the annotations on Python 3.14.
+    code = function.__code__
     needed = code.co_argcount + code.co_kwonlyargcount
     needed -= len(function.__defaults__ or ()) + len(function.__kwdefaults__ or {})
     return needed > passed
 
 
 def is_pickled_as_list(kind: type) -> bool:
-    """Whether values of this type are pickled as the items that they yield."""
+    """Return whether instances of a type are pickled as a list of the items that they yield."""
     return _is_finite_iterator(kind)
 
 

@@ -1,4 +1,4 @@
-"""Pickles the values of settings one by one, so that a bad value does not lose the others."""
+"""Pickles each setting separately, so that one unpicklable value does not affect the others."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PLAIN = (int, float, str, bool)
 
 
 def encode_options(options: Mapping[str, Any], dumps: Callable[[Any], bytes]) -> dict[str, Any]:
-    """Return the options that can be sent; those that are not plain values are pickled."""
+    """Pickle each non-primitive option value, and omit the options that cannot be pickled."""
     encoded = {}
     for name, value in options.items():
         try:
@@ -25,7 +25,7 @@ def encode_options(options: Mapping[str, Any], dumps: Callable[[Any], bytes]) ->
 
 
 def decode_options(encoded: Mapping[str, Any]) -> dict[str, Any]:
-    """Return these options, without those that need a package that only the script has."""
+    """Unpickle option values, with a warning for each one that cannot be loaded on this node."""
     options = {}
     for name, value in encoded.items():
         try:

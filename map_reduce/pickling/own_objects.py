@@ -1,4 +1,4 @@
-"""Lets attempts that run in the script use the script's own objects instead of copies."""
+"""Passes the original exceptions, instead of copies, from inline attempts to the script."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 ERRORS_MAX = 32
-"""How many exceptions can wait for the script. Of older ones, it gets copies."""
+"""Maximum number of original exceptions to retain. The script gets copies of older ones."""
 
 TOKEN_BYTES = 16
 
@@ -20,7 +20,7 @@ _errors: dict[bytes, BaseException] = {}
 
 @contextmanager
 def using_own_objects() -> Iterator[list[BaseException]]:
-    """Surround an attempt in the script. Yields a list that gets the errors that it reports."""
+    """Wrap an attempt that runs in the script, and yield a list that collects its errors."""
     raised: list[BaseException] = []
     token = _raised.set(raised)
     try:
@@ -30,8 +30,11 @@ def using_own_objects() -> Iterator[list[BaseException]]:
 
 
 def link_error(error: BaseException, pickled: bytes) -> bytes:
-    """Return the pickle of an exception. In an attempt in the script, it is followed by a token for
-    :func:`take_error`, which unpickling never reaches."""
+    """Return an exception's pickle, followed in an inline attempt by a token for
+    :func:`take_error`.
+
+    Unpickling ignores the token, because it comes after the end of the pickle.
+    """
     if (raised := _raised.get()) is None:
         return pickled
     raised.append(error)
@@ -44,6 +47,8 @@ def link_error(error: BaseException, pickled: bytes) -> bytes:
 
 
 def take_error(pickled: bytes) -> BaseException | None:
-    """Return the exception itself, with its frames, if it was raised in this process and has not
-    been taken yet."""
+    """Return the original exception for a pickle, including its traceback.
+
+    Returns None if the exception was raised in another process, or has already been taken.
+    """
     return _errors.pop(pickled[-TOKEN_BYTES:], None)

@@ -1,14 +1,13 @@
-"""Decides which modules are the user's own, and so have to be sent to the nodes.
+"""Decides which modules are *user modules*, and therefore must be sent to the nodes.
 
-Every node is expected to have Python itself, this library
-with its dependencies, compiled code (which cannot be sent), and installed packages. Everything else
-is the user's own: the script, the modules beside it, packages installed in editable form, modules
-made at run time, notebooks, consoles.
+Every node is expected to have the standard library, this library and its dependencies, extension
+modules (which cannot be sent), and installed packages. Everything else is user code: the script,
+the modules next to it, editable installs, dynamically created modules, notebooks and consoles.
 
-A module counts as installed if it is in a folder into which this interpreter installs packages, or
-into which this library was installed. Elsewhere, ``pip install --target`` leaves a record beside
-its packages: such a package also counts as installed, unless it is inside the user's project,
-because then it is part of that. The name of a folder does not matter.
+A module counts as installed if it is in one of this interpreter's site folders, or in the folder
+where this library is installed. A package elsewhere also counts as installed if it has the metadata
+that ``pip install --target`` writes, unless it is inside the user's project and thus part of it.
+The name of a folder does not matter.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from collections.abc import Iterator
 from map_reduce.pickling.working_folder import current_folder
 
 _NO_FOLDER = os.path.join(os.devnull, "")
-"""No file is below this path. It stands for a current folder that was deleted."""
+"""Placeholder for a deleted working folder. No file path starts with it."""
 
 THIS_LIBRARY = __name__.partition(".")[0]
 
@@ -41,9 +40,9 @@ EXTENSION_SUFFIXES = tuple(importlib.machinery.EXTENSION_SUFFIXES)
 
 
 def is_user_module(module: object) -> bool:
-    """Whether the module is the user's own.
+    """Return whether a module is user code, as opposed to an installed or standard module.
 
-    False also for objects in ``sys.modules`` that are not modules.
+    Returns False for entries of ``sys.modules`` that are not modules.
     """
     if not isinstance(module, types.ModuleType):
         return False
@@ -57,21 +56,24 @@ def is_user_module(module: object) -> bool:
     if isinstance(file, str):
         return is_user_file(name, file)
     folders = package_folders(module)
-    if folders:  # a namespace package
+    # This is a namespace package.
+    if folders:
         return all(is_user_file(name, os.path.join(folder, "__init__.py")) for folder in folders)
-    if root != name:  # made at run time by a package, such as six.moves
+    # A submodule that its package creates dynamically, such as six.moves, belongs to that package.
+    if root != name:
         return is_user_module(sys.modules.get(root))
-    return getattr(module, "__spec__", None) is None  # frozen modules have one
+    # Frozen modules have a spec, but dynamically created modules do not.
+    return getattr(module, "__spec__", None) is None
 
 
 def package_folders(module: types.ModuleType) -> list[str]:
-    """Return the folders in which a package looks for its modules; empty for other modules."""
+    """Return a package's ``__path__`` as a list, which is empty for a plain module."""
     return [str(folder) for folder in getattr(module, "__path__", None) or ()]
 
 
 @functools.lru_cache(maxsize=1 << 14)
 def is_user_file(name: str, file: str) -> bool:
-    """Whether the module ``name`` with this file is the user's own."""
+    """Return whether the module ``name``, located at ``file``, is user code."""
     if file.endswith(EXTENSION_SUFFIXES) or file.startswith("<frozen"):
         return False
     path = os.path.abspath(file)
@@ -81,7 +83,7 @@ def is_user_file(name: str, file: str) -> bool:
     project = project_folder()
     library = _standard_library()
     if path.startswith(library):
-        # A project can be inside this folder.
+        # The user's project can itself be inside the standard library's folder.
         return project.startswith(library) and path.startswith(project)
     top = name.partition(".")[0]
     if not _is_pip_installed(folder, top):
@@ -91,7 +93,7 @@ def is_user_file(name: str, file: str) -> bool:
 
 
 def _import_root(name: str, path: str) -> str:
-    """Return the folder on the import path in which the module was found."""
+    """Return the ``sys.path`` folder from which a module was imported."""
     parts = name.count(".") + 1
     if os.path.basename(path).startswith("__init__."):
         parts += 1
@@ -102,7 +104,7 @@ def _import_root(name: str, path: str) -> str:
 
 @functools.cache
 def install_folders() -> frozenset[str]:
-    """Return the folders that hold installed packages."""
+    """Return the folders that contain installed packages."""
     folders = {*site.getsitepackages(), site.getusersitepackages()}
     library_root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     if _is_pip_installed(library_root, THIS_LIBRARY):
@@ -112,8 +114,11 @@ def install_folders() -> frozenset[str]:
 
 @functools.cache
 def project_folder() -> str:
-    """Return the script's folder or, without a script, the current folder; it ends with a
-    separator. A tool of Python, as in ``python -m unittest``, is not the script."""
+    """Return the script's folder, with a trailing separator.
+
+    Without a script, return the working folder. A standard library tool, as in
+    ``python -m unittest``, does not count as a script.
+    """
     main = sys.modules.get("__main__")
     script = getattr(main, "__file__", None)
     spec = getattr(main, "__spec__", None)
@@ -125,9 +130,9 @@ def project_folder() -> str:
 
 @functools.lru_cache(maxsize=1 << 10)
 def _is_pip_installed(folder: str, top: str) -> bool:
-    """Whether pip has a record of the package or module ``top`` in this folder."""
+    """Return whether a ``RECORD`` file in ``folder`` lists the package or module ``top``."""
     records = [*_dist_info_folders(folder)]
-    # The record usually has the package's name, so that one is read first.
+    # The metadata folder is usually named after the package, so check that one first.
     records.sort(key=lambda record: not os.path.basename(record).lower().startswith(top.lower()))
     wanted = (f"{top}/", f"{top}.py,")
     for record in records:
@@ -136,7 +141,8 @@ def _is_pip_installed(folder: str, top: str) -> bool:
                 if any(line.startswith(wanted) for line in lines):
                     return True
         except OSError:
-            continue  # a package that another installer has put there
+            # Installers other than pip do not always write a RECORD file.
+            continue
     return False
 
 
@@ -145,7 +151,8 @@ def _dist_info_folders(folder: str) -> Iterator[str]:
         with os.scandir(folder) as entries:
             yield from (entry.path for entry in entries if entry.name.endswith(".dist-info"))
     except OSError:
-        return  # inside a zip file
+        # The folder is inside a zip file.
+        return
 
 
 def _has_compiled_parts(package: str) -> bool:
@@ -164,8 +171,11 @@ def _standard_library() -> tuple[str, ...]:
 
 
 def managing_packages(value: type) -> set[str]:
-    """Return the installed packages that make classes like this one in their own way. The import
-    makes anew what they keep in such a class, such as the tables and mappers of SQLAlchemy."""
+    """Return the installed packages that customize a class via a metaclass or subclass hook.
+
+    Importing the class's module recreates the data that such a package stores in the class, such as
+    SQLAlchemy's tables and mappers.
+    """
     metaclass: type = type(value)
     classes = [*metaclass.__mro__]
     classes += [base for base in value.__mro__[1:] if "__init_subclass__" in vars(base)]
@@ -174,14 +184,16 @@ def managing_packages(value: type) -> set[str]:
 
 
 def is_user_class(value: type) -> bool:
-    """Whether the user's own code defines the class."""
+    """Return whether a class is defined in user code."""
     module = sys.modules.get(value.__module__)
     return module is None or is_user_module(module)
 
 
 def find_import_site() -> tuple[str, int] | None:
-    """Return the innermost module that this thread is importing, and the line that it has reached;
-    None if there is none. The script does not count."""
+    """Return the innermost module that this thread is importing, and its current line number.
+
+    Returns None if no import is in progress. The script itself does not count.
+    """
     frame: types.FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code.co_name == "<module>":

@@ -1,8 +1,8 @@
-"""Defines the picklers, which differ in how they treat the user's own modules.
+"""Defines the picklers, which differ in how they treat the user's modules.
 
-cloudpickle pickles classes. This module adds what cloudpickle lacks, or does differently from one
-version to the next: functions stay in the namespace of their module, share their variables, and
-keep file names and annotations.
+Classes are pickled with the help of cloudpickle. This module adds behaviour that cloudpickle does
+not have, or that varies between its versions: functions stay in their module's namespace, share
+their variables, and keep their file names and annotations.
 """
 
 from __future__ import annotations
@@ -75,18 +75,18 @@ _NEW_ARGUMENT_METHODS = ("__getnewargs__", "__getnewargs_ex__", "__reduce__", "_
 ARRAY_NAMES = frozenset(("ndarray", "memmap", "recarray", "matrix"))
 
 BY_VALUE = object()
-"""Returned by methods of :class:`Pickler` if the other process cannot find the object by name."""
+"""Sentinel that :class:`Pickler` methods return if the receiver cannot find an object by name."""
 
 
 def is_array_view(value: Any) -> bool:
-    """Whether this is an array of NumPy that does not own its memory, as a memmap is."""
+    """Return whether a value is a NumPy array that does not own its memory, such as a memmap."""
     kind = type(value)
     is_array = kind.__name__ in ARRAY_NAMES and kind.__module__.partition(".")[0] == "numpy"
     return is_array and value.base is not None
 
 
 def is_writable_memmap(value: Any) -> bool:
-    """Whether this is a writable ``numpy.memmap``, or a view of one."""
+    """Return whether a value is a writable ``numpy.memmap``, or a view of one."""
     if not is_array_view(value):
         return False
     from map_reduce.pickling import memmaps
@@ -95,14 +95,14 @@ def is_writable_memmap(value: Any) -> bool:
 
 
 def reduce_memmap(array: Any) -> Any:
-    """Reduce such an array to a copy whose changes go to the file."""
+    """Reduce a writable memmap to a copy whose changes are written back to the file."""
     from map_reduce.pickling import memmaps
 
     return memmaps.reduce_array(array)
 
 
 def dump_bytes(value: Any, kind: type[Pickler], *, links_memmaps: bool = True) -> bytes:
-    """Return ``value`` as bytes of this pickler. Raises any exception that the pickler raises."""
+    """Pickle ``value`` with the pickler class ``kind``. Any pickling error propagates."""
     with io.BytesIO() as file:
         pickler = kind(file, protocol=PROTOCOL)
         pickler.links_memmaps = links_memmaps
@@ -111,10 +111,10 @@ def dump_bytes(value: Any, kind: type[Pickler], *, links_memmaps: bool = True) -
 
 
 class Pickler(pickle.Pickler):
-    """Pickles by value what the script defines, and by name what its modules define."""
+    """Pickles the script's definitions by value, and the definitions in its modules by name."""
 
     links_memmaps = True
-    """Whether writes to the copy of a memmap go to its file."""
+    """Whether changes to an unpickled memmap are written back to its file."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class Pickler(pickle.Pickler):
     ) -> None:
         super().__init__(file, protocol, buffer_callback=buffer_callback)
         self.globals_ref: dict[int, Any] = {}
-        """What stands for the globals of functions, by their id."""
+        """Maps the ``id`` of a function's globals to the object that is pickled in their place."""
 
     def dump(self, value: Any) -> None:
         try:
@@ -133,7 +133,7 @@ class Pickler(pickle.Pickler):
             raise pickle.PicklingError("the objects are nested too deeply") from error
 
     def reducer_override(self, value: Any) -> Any:
-        """Return how to make ``value`` again, as in :mod:`pickle`, or NotImplemented."""
+        """Return a reduction of ``value``, or NotImplemented to use default pickling."""
         kind: Any = type(value)
         reduced = self._reduce(value)
         if reduced is NotImplemented and (reducer := find_cloudpickle_reducer(kind)) is not None:
@@ -143,7 +143,8 @@ class Pickler(pickle.Pickler):
     def _reduce(self, value: Any) -> Any:
         kind: Any = type(value)
         if (replacement := process_state.PROCESS.from_items.get(id(value))) is not None:
-            # By its name, another worker would import it without the script's changes.
+            # If it were pickled by name, another worker would import it without the script's
+            # changes.
             return rebuild.find_or_define, replacement[:4]
         if (reduce := _REDUCERS.get(kind)) is not None:
             return reduce(self, value)
@@ -161,34 +162,36 @@ class Pickler(pickle.Pickler):
         if self.links_memmaps and kind.__name__ in ARRAY_NAMES and is_writable_memmap(value):
             return reduce_memmap(value)
         if kind.__name__ == "JSONDecoder" and kind.__module__ == "json.decoder":
-            return reduce_json_decoder(self, value)  # by name: small jobs do not load json
+            # The type is checked by name above, so that small jobs do not have to import json.
+            return reduce_json_decoder(self, value)
         if kind.__dictoffset__ and "__wrapped__" in object.__getattribute__(value, "__dict__"):
             return self._reduce_decorated(value)
         reducer = find_reducer(kind)
         return NotImplemented if reducer is None else reducer(value)
 
     def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
-        """Return how to make an object again, such as a function or class, that the user's own
-        module ``module`` has under this name. The module is not ``__main__``."""
+        """Reduce an object, such as a function or class, that a user module defines as ``name``.
+
+        ``module`` is never ``__main__``.
+        """
         return name
 
     def reduce_own_module(self, module: types.ModuleType) -> Any:
-        """Return how to make one of the user's own modules again."""
+        """Reduce a user module. By default, it is imported by name."""
         return NotImplemented
 
     def namespace(self, globals_: Mapping[str, Any], owner: types.ModuleType | None) -> Any:
-        """Return the object that is pickled for the globals of a function that is sent by value.
+        """Return the object to pickle in place of the globals of a function that is sent by value.
 
         Args:
-            owner: the module that has these globals.
+            owner: the module to which the globals belong.
         """
         if owner is not None and owner.__name__ in MAIN_NAMES:
             return DeferredCall(rebuild.main_namespace, (self._module_attributes(globals_),))
         return self._module_attributes(globals_)
 
     def _locate(self, value: Any) -> Any:
-        """Return the module that has the object under its name, and that name; None if there is
-        none."""
+        """Return the module and name under which an object can be imported, or None."""
         name = getattr(value, "__qualname__", None) or getattr(value, "__name__", None)
         return locate(value, name)
 
@@ -215,7 +218,7 @@ class Pickler(pickle.Pickler):
         return NotImplemented
 
     def function_by_value(self, function: types.FunctionType) -> Any:
-        """Return the function's code and the globals that it uses."""
+        """Reduce a function to its code and the globals that it uses."""
         if (dispatched := dispatch_implementations(function)) is not None:
             return rebuild.make_dispatcher, dispatched
         globals_ = function.__globals__
@@ -253,14 +256,14 @@ class Pickler(pickle.Pickler):
         owner: types.ModuleType | None,
         annotations: Mapping[str, Any],
     ) -> dict[str, Any]:
-        """Return the globals that have to be sent with a function."""
+        """Return the globals that must be sent with a function."""
         globals_ = get_sent_globals(function.__globals__)
         names = global_names(function.__code__)
         used = {name: globals_[name] for name in names if name in globals_}
         return globals_in_annotations(annotations, globals_) | used
 
     def class_by_value(self, value: type) -> Any:
-        """Return the class's definition and the globals that its annotations name."""
+        """Reduce a class to its definition and the globals that its annotations refer to."""
         if cloudpickle_internals.is_builtin_type(value):
             return cloudpickle_internals.reduce_class_plainly(value)
         if (
@@ -279,7 +282,8 @@ class Pickler(pickle.Pickler):
                 attributes.pop(name, None)
             if annotations:
                 attributes["__annotations__"] = annotations
-        attributes.pop("__msgspec_cache__", None)  # made again when it is needed
+        # msgspec rebuilds this cache on demand.
+        attributes.pop("__msgspec_cache__", None)
         attributes["__qualname__"] = value.__qualname__
         if issubclass(value, msgspec.Struct):
             make = rebuild.make_struct
@@ -288,7 +292,9 @@ class Pickler(pickle.Pickler):
             globals_in_annotations(annotations, globals_) if value.__module__ in MAIN_NAMES else {}
         )
         is_findable = globals_.get(value.__name__) is value
-        is_plain = extra.get("installed") in classes.PLAIN_METACLASSES  # others can need an order
+        # Split the attributes only for standard metaclasses. Others can depend on the order in
+        # which the attributes are set.
+        is_plain = extra.get("installed") in classes.PLAIN_METACLASSES
         first, rest = _split_attributes(attributes) if is_plain else ({}, attributes)
         early_state = DeferredCall(rebuild.begin_class, (value, (first, extra))) if first else None
         state = early_state, (rest, extra), uses, is_findable
@@ -302,20 +308,24 @@ class Pickler(pickle.Pickler):
         for cell in function.__closure__ or ():
             try:
                 values.append(cell.cell_contents)
-            except ValueError:  # the cell is not filled yet
+            except ValueError:
+                # The cell is still empty.
                 continue
         return used_submodules(function.__code__, values)
 
     def _reduce_code(self, code: types.CodeType) -> Any:
         try:
             return marshal.loads, (marshal.dumps(code),)
-        except ValueError:  # it contains an object that no compiler puts there
+        except ValueError:
+            # The code contains a constant that marshal does not support, and that the compiler
+            # would never emit.
             return cloudpickle_internals.reduce_code(code)
 
     def _reduce_cell(self, cell: types.CellType) -> Any:
         try:
             contents = (cell.cell_contents,)
-        except ValueError:  # the cell is not filled yet
+        except ValueError:
+            # The cell is still empty.
             return rebuild.make_cell, ()
         return rebuild.make_cell, (), contents, None, None, rebuild.fill_cell
 
@@ -323,7 +333,9 @@ class Pickler(pickle.Pickler):
         if not is_user_module(module):
             name = module.__name__
             if type(module) is not types.ModuleType and sys.modules.get(name) is module:
-                return importlib.import_module, (name,)  # pickle knows plain modules only
+                # Subclasses of ModuleType need their own reducer, because only plain modules are
+                # supported by default.
+                return importlib.import_module, (name,)
             return NotImplemented
         if sys.modules.get(module.__name__) is module and module.__name__ not in MAIN_NAMES:
             reduced = self.reduce_own_module(module)
@@ -339,7 +351,7 @@ class Pickler(pickle.Pickler):
         return self.reduce_own_object(value, *place) if is_user_module(place[0]) else NotImplemented
 
     def _reduce_cached(self, value: Any) -> Any:
-        """Reduce a function with ``functools.lru_cache``, without its cache."""
+        """Reduce a ``functools.lru_cache`` function, without its cached results."""
         reduced = self._reduce_by_name(value, self._locate(value))
         if reduced is not BY_VALUE:
             return reduced
@@ -349,7 +361,7 @@ class Pickler(pickle.Pickler):
         return functools._lru_cache_wrapper, arguments, dict(vars(value))
 
     def _reduce_decorated(self, value: Any) -> Any:
-        """Reduce what a decorator has made of a function. It may pickle as the function's name."""
+        """Reduce a decorator's wrapper object, which might pickle itself as the function's name."""
         kind: Any = type(value)
         if type(value.__reduce_ex__(PROTOCOL)) is not str:
             return NotImplemented if (reducer := find_reducer(kind)) is None else reducer(value)
@@ -359,24 +371,27 @@ class Pickler(pickle.Pickler):
         return copyreg.__newobj__, (kind,), vars(value)  # type: ignore[attr-defined]
 
     def _reduce_cached_property(self, value: functools.cached_property[Any]) -> Any:
-        contents = {k: v for k, v in vars(value).items() if k != "lock"}  # until 3.11
+        # Up to Python 3.11, a cached_property contains a lock, which cannot be pickled.
+        contents = {k: v for k, v in vars(value).items() if k != "lock"}
         return functools.cached_property, (value.func,), contents
 
     def _reduce_method(self, method: types.MethodType | types.BuiltinMethodType) -> Any:
-        """Reduce a method of an object.
+        """Reduce a bound method.
 
-        ``random.randint`` and ``random.seed`` are methods of one object inside the module. On the
-        node they must use that module's object, not a copy for each function.
+        ``random.randint`` and ``random.seed`` are methods of a single module-level instance. On a
+        node, they must use that module's instance, rather than a separate copy for each function.
         """
         owner = method.__self__
         name = method.__name__
         if isinstance(owner, types.ModuleType):
             return replaced_original(method) or NotImplemented
-        if Broadcast in type(owner).__mro__:  # it arrives as another class, with other methods
+        # A Broadcast is unpickled as a different class, so look up the method by name.
+        if Broadcast in type(owner).__mro__:
             return getattr, (owner, name)
         if owner is None or isinstance(owner, type):
             return NotImplemented
-        if getattr(owner, name, None) != method:  # a decorator or a subclass hides it
+        # The name resolves to something else, because a decorator or a subclass hides the method.
+        if getattr(owner, name, None) != method:
             return NotImplemented
         module = sys.modules.get(type(owner).__module__)
         if module is None or is_user_module(module) or getattr(module, name, None) != method:
@@ -384,11 +399,11 @@ class Pickler(pickle.Pickler):
         return getattr, (module, name)
 
     def reduce_bound_method(self, owner: Any, name: str) -> Any:
-        """Return how to make a method again whose object may be the user's own."""
+        """Reduce a method whose instance might be a user object. Subclasses can override this."""
         return NotImplemented
 
     def _reduce_typing(self, value: Any) -> Any:
-        """Reduce a named object from annotations, such as a TypeVar."""
+        """Reduce a named ``typing`` object, such as a TypeVar."""
         reduced = self._reduce_by_name(value, locate(value, value.__name__))
         if reduced is not BY_VALUE:
             return reduced
@@ -396,12 +411,15 @@ class Pickler(pickle.Pickler):
 
 
 def _split_attributes(attributes: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return a class's attributes in two parts: methods and plain values, and those that can
-    contain objects of the class, such as ``Point.ORIGIN``. Making such an object can need the first
-    part, and the containers in which the class registers its objects.
+    """Split a class's attributes into those to set first and those to set afterwards.
 
-    ``__new__`` is in the first part only if objects say what to pass to it. Otherwise it may be
-    that of a class with a single object, which is among its attributes.
+    The first group has the methods and plain values. The second group has the attributes that can
+    contain instances of the class, such as ``Point.ORIGIN``. Creating these instances can require
+    the first group, which therefore also has empty versions of the containers in which the class
+    might register its instances.
+
+    ``__new__`` is in the first group only if the instances specify its arguments. Otherwise the
+    class could be a singleton that stores its instance in an attribute.
     """
     rest = {
         name: value
@@ -419,8 +437,10 @@ def _split_attributes(attributes: dict[str, Any]) -> tuple[dict[str, Any], dict[
 
 
 def _reduce_misplaced_class(kind: type) -> Any:
-    """Return where an installed module has a class whose ``__module__`` is not a module's name, as
-    with some compiled code; None for other classes."""
+    """Reduce a class with an invalid ``__module__`` to its name in an installed module.
+
+    Some C extensions define such classes. Returns None for all other classes.
+    """
     if kind.__module__ in sys.modules:
         return None
     modules = (
@@ -436,8 +456,10 @@ def _reduce_misplaced_class(kind: type) -> Any:
 
 
 def replaced_original(value: Any) -> Any:
-    """Return how to find a function or class of an installed module that the script has replaced
-    with one of its own, which may use it; None for others."""
+    """Reduce the original of an installed function or class that the script has monkeypatched.
+
+    The replacement might call the original. Returns None if ``value`` has not been replaced.
+    """
     module = sys.modules.get(value.__module__ or "")
     current = getattr(module, value.__name__, value)
     if current is value or is_user_module(module):
@@ -456,7 +478,7 @@ def replaced_original(value: Any) -> Any:
 
 
 class DeferredCall:
-    """Pickled in place of an object that a function call makes when the pickle is loaded."""
+    """A function call that is evaluated during unpickling, and is replaced by its result."""
 
     def __init__(self, make: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         self._call = make, arguments
@@ -466,7 +488,7 @@ class DeferredCall:
 
 
 class ValuePickler(Pickler):
-    """Pickles all of the user's objects by value: for processes without the user's modules."""
+    """Pickles all of the user's definitions by value, for processes without the user's modules."""
 
     def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
         return BY_VALUE
@@ -479,7 +501,7 @@ class ValuePickler(Pickler):
 
 
 class DataPickler(Pickler):
-    """Pickles items, results and errors, which any process can load."""
+    """Pickles items, results and errors so that any process can load them."""
 
     def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
         file = getattr(module, "__file__", None)
@@ -490,11 +512,11 @@ class DataPickler(Pickler):
 
 
 class IteratorReadingPickler(Pickler):
-    """Pickles iterators as lists of their items, which it reads."""
+    """A pickler that consumes iterators, and stores them as lists of their items."""
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
-        # Tables have millions of these values, and pickle needs no help with them.
+        # Fast path: tables contain millions of these values, and pickle handles them natively.
         if kind is datetime or kind is date or kind is Decimal:
             return NotImplemented
         if objects.is_pickled_as_list(kind):
@@ -503,7 +525,7 @@ class IteratorReadingPickler(Pickler):
 
 
 class IteratorSkippingPickler(Pickler):
-    """Pickles iterators as empty lists."""
+    """A pickler that stores iterators as empty lists, without consuming them."""
 
     def reducer_override(self, value: Any) -> Any:
         return (
@@ -514,8 +536,7 @@ class IteratorSkippingPickler(Pickler):
 
 
 def _pickle_definition(value: Any) -> bytes | None:
-    """Return a class or function by value; None if that is impossible, for example if it uses a
-    lock."""
+    """Pickle a class or function by value. Return None if that fails, for example due to a lock."""
     _assign_stable_identifier(value)
     try:
         return dump_bytes(value, ValuePickler)
@@ -526,14 +547,15 @@ def _pickle_definition(value: Any) -> bytes | None:
 
 
 def get_class_token(value: type) -> str:
-    """Return the identifier with which the definition of a user's class is pickled."""
+    """Return the tracking identifier under which a user's class is pickled."""
     if locate(value) is not None:
         _assign_stable_identifier(value)
     return cloudpickle_internals.identifier_for(value)
 
 
 def _assign_stable_identifier(value: Any) -> None:
-    """Identify a class by its name, so that the definitions from several workers make one class."""
+    """Derive a class's identifier from its name, so that copies from all workers load as one
+    class."""
     if isinstance(value, type):
         module = sys.modules.get(value.__module__)
         identifier = f"{value.__module__}:{value.__qualname__}:{getattr(module, '__file__', '')}"
@@ -554,7 +576,7 @@ _REDUCERS: dict[type, Callable[[Any, Any], Any]] = {
     struct.Struct: lambda _, value: (struct.Struct, (value.format,)),
     weakref.WeakKeyDictionary: reduce_weak,
     weakref.WeakValueDictionary: reduce_weak,
-    # Scripts have these in globals and annotations, and msgspec does not pickle them.
+    # msgspec cannot pickle these types, but scripts use them in globals and annotations.
     msgspec.Meta: reducer_from_attributes(*META_OPTIONS),
     msgspec.json.Decoder: reducer_from_attributes("type", "strict", "dec_hook", "float_hook"),
     msgspec.json.Encoder: reducer_from_attributes(*ENCODER_OPTIONS),

@@ -1,17 +1,16 @@
-"""Copies the settings of the script's process that affect results to the worker processes.
+"""Copies the script's process-wide settings that affect results to the worker processes.
 
-Copied: ``sys.argv``; folders of the import path that the node lacks, to be searched last; the
-recursion limit; the longest int that can become text; the decimal context;
-``csv.field_size_limit`` and the dialects of ``csv``; the locale; warning filters; numpy's error
-handling and print options; the options of pandas and matplotlib; the settings of Django; and the
-configuration of logging (``log_settings.py``). Only modules that the script has loaded are
-checked.
+These settings are copied: ``sys.argv``; import path entries that the node is missing, which are
+searched last; the recursion limit; the digit limit for converting ints to strings; the decimal
+context; ``csv.field_size_limit`` and the ``csv`` dialects; the locale; warning filters; NumPy's
+error handling and print options; the options of pandas and matplotlib; Django's settings; and the
+logging configuration (``log_settings.py``). Only modules that the script has imported are checked.
 
-Not copied: the state of ``random`` and of numpy's generator, even if the script has seeded
-them. All workers would draw the same numbers, so a simulation in twelve tasks would be one
-simulation twelve times. For the same reason, a seed that a module sets on import does not last
-here, and a generator in a global variable gets a new one. ``Options(seed=)`` seeds them for each
-item instead (``execution/seeding.py``).
+The state of ``random`` and of NumPy's global generator is not copied, even if the script has seeded
+them. All workers would draw the same numbers, so a simulation split into twelve tasks would be the
+same simulation twelve times. For the same reason, a worker discards any seed that a module sets on
+import, and reseeds generators in global variables. ``Options(seed=)`` seeds the generators per item
+instead (``execution/seeding.py``).
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from map_reduce.util.environment import import_path
 from map_reduce.util.user_warnings import warn
 
 OWN_FRAMES = 100
-"""The most stack frames of this library below the user's functions in a worker process."""
+"""Maximum number of stack frames that this library adds below a user function in a worker."""
 
 _RECURSION_LIMIT = 1000
 _CSV_FIELD_MAX = 131072
@@ -77,7 +76,7 @@ _COLORMAP = "image.cmap"
 Setting = tuple[str, Callable[..., Any], Any, Callable[[Any], None]]
 
 _SLOW_MODULES = ("numpy", "pandas", "matplotlib")
-"""Modules that are not imported only because of their settings."""
+"""Modules that are slow to import, so their settings are applied only if they get imported."""
 
 
 def _pickle_alone(value: Any) -> bytes:
@@ -89,12 +88,11 @@ def _pickle_alone(value: Any) -> bytes:
 def capture_settings(
     dumps: Callable[[Any], bytes] = _pickle_alone, *, private: bool = False
 ) -> dict[str, Any]:
-    """Return the settings of this process as plain data, without those that have their usual
-    value.
+    """Return this process's settings as plain data, omitting those that have their default value.
 
     Args:
-        dumps: pickles functions and filters, and notes the modules that they need.
-        private: whether the workers are those of this process, and send their log records to it.
+        dumps: pickles functions and filters, and records the modules that they require.
+        private: whether the workers belong to this process, and forward their log records to it.
     """
     settings: dict[str, Any] = {
         "argv": [str(argument) for argument in sys.argv],
@@ -117,7 +115,7 @@ def capture_settings(
 
 
 def _is_logging_configured() -> bool:
-    """Whether ``logging`` differs from that of a new process."""
+    """Return whether the ``logging`` configuration differs from the default."""
     if (logging := sys.modules.get("logging")) is None:
         return False
     root = logging.root
@@ -130,21 +128,22 @@ def _is_logging_configured() -> bool:
 
 
 def share_files() -> dict[str, str]:
-    """Prepare the files that workers can write to as well; see ``script_files.share_files``."""
+    """Prepare the script's logs and memmaps for writes by workers; see ``script_files.py``."""
     handlers: list[Any] = []
     if (logging := sys.modules.get("logging")) is not None:
         loggers = [logging.root, *logging.root.manager.loggerDict.values()]
         handlers = [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
     if not handlers and "numpy" not in sys.modules:
         return {}
-    from map_reduce.pickling import script_files  # late: few jobs need it
+    # Imported lazily, because few jobs need it.
+    from map_reduce.pickling import script_files
 
     return script_files.share_files(handlers)
 
 
 def keeping_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
-    """Keep imports from emptying these files."""
-    # Jobs that 0.2 and 0.3 stored have the limit of open files under this key.
+    """Return a context manager that stops imports from truncating the script's logs and memmaps."""
+    # In jobs stored by releases 0.2 and 0.3, this key holds the open file limit instead.
     if not isinstance(files := settings.get("files"), Mapping):
         return contextlib.nullcontext()
     from map_reduce.pickling import script_files
@@ -153,13 +152,13 @@ def keeping_shared_files(settings: Mapping[str, Any]) -> contextlib.AbstractCont
 
 
 def apply_early_settings(settings: Mapping[str, Any]) -> None:
-    """Apply the settings that the user's modules can read on import."""
+    """Apply ``sys.argv`` and the import path, which the user's modules can read on import."""
     sys.argv[:] = settings["argv"]
     sys.path += [entry for entry in settings["path"] if entry not in sys.path]
 
 
 def prepare_django(settings: Mapping[str, Any]) -> None:
-    """Set up Django as the script has done, as soon as it is imported: models need that."""
+    """Set up Django like the script as soon as it is imported, because models require that."""
     if (setup := settings.get("django")) is not None:
         from map_reduce.pickling import django_settings
 
@@ -168,7 +167,7 @@ def prepare_django(settings: Mapping[str, Any]) -> None:
 
 
 def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
-    """Apply all other settings, even if the modules have changed them."""
+    """Apply the settings not covered by :func:`apply_early_settings`, overriding any imports."""
     for name, (module, _, usual, _) in _SETTINGS.items():
         adopt = functools.partial(_apply_setting, name, settings.get(name, usual))
         if module in sys.modules:
@@ -181,7 +180,8 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
         from map_reduce.pickling.log_settings import set_logging
 
         set_logging(settings["logging"])
-    if sys.flags.bytes_warning:  # this library has to compare keys of any types
+    # This library has to compare keys of arbitrary types, including str with bytes.
+    if sys.flags.bytes_warning:
         warnings.filterwarnings("ignore", category=BytesWarning, module=r"map_reduce\.")
 
 
@@ -193,7 +193,7 @@ def _apply_setting(name: str, wanted: Any, _: object = None) -> None:
 
 @contextlib.contextmanager
 def preserve_randomness(*, has_run_user_code: bool = False) -> Iterator[None]:
-    """Restore the random generators afterwards, because imported modules can seed them."""
+    """Restore or reseed the global random generators on exit, because imports can seed them."""
     random = sys.modules.get("random")
     state = None if random is None else random.getstate()
     numpy_random = sys.modules.get("numpy.random") if has_run_user_code else None
@@ -248,7 +248,7 @@ def _set_csv(limit: int) -> None:
 
 
 def _get_dialects() -> dict[str, dict[str, Any]]:
-    """Return the dialects that the script has registered, as the arguments that make them."""
+    """Return the custom CSV dialects, each as keyword arguments for ``csv.register_dialect``."""
     csv: Any = sys.modules.get("csv")
     names = () if csv is None else csv.list_dialects()
     return {
@@ -270,7 +270,7 @@ def _get_digits() -> int:
 
 
 def _get_locale() -> str:
-    """Return the locale; "" if the process has not set any."""
+    """Return the process's locale, or "" if none has been set."""
     locale = sys.modules.get("locale")
     if locale is None:
         return ""
@@ -294,9 +294,10 @@ def _set_locale(setting: str) -> None:
 
 
 def _get_numpy(dumps: Callable[[Any], bytes] = _pickle_alone) -> tuple[Any, Any] | None:
-    """Return how numpy handles floating-point errors, and how it prints."""
+    """Return NumPy's floating-point error handling and print options, or None for the defaults."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or not hasattr(numpy, "get_printoptions"):  # it is being imported
+    # The attribute is missing while NumPy is still being imported.
+    if numpy is None or not hasattr(numpy, "get_printoptions"):
         return None
     from map_reduce.pickling.option_values import encode_options
 
@@ -315,9 +316,10 @@ def _set_numpy(setting: tuple[Any, Any] | None) -> None:
 
 
 def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
-    """Return the parameters of matplotlib that have not their default value."""
+    """Return the matplotlib ``rcParams`` that differ from their defaults."""
     matplotlib: Any = sys.modules.get("matplotlib")
-    if not hasattr(matplotlib, "rcParamsDefault"):  # it is being imported
+    # The attribute is missing unless matplotlib has been fully imported.
+    if not hasattr(matplotlib, "rcParamsDefault"):
         return {}
     from map_reduce.pickling.option_values import encode_options
 
@@ -325,7 +327,9 @@ def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, 
     usual = matplotlib.rcParamsDefault
     now = matplotlib.rcParams
     changed = {name: value for name in names if (value := now[name]) != usual.get(name)}
-    if _COLORMAP in changed:  # its name may be known only to another package, such as seaborn
+    # Send the colormap itself, because its name might be registered by another package, such as
+    # seaborn.
+    if _COLORMAP in changed:
         changed[_COLORMAP] = matplotlib.colormaps.get_cmap(changed[_COLORMAP])
     return encode_options(changed, dumps)
 
@@ -343,7 +347,7 @@ def _set_matplotlib(setting: dict[str, Any]) -> None:
 
 
 def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]:
-    """Return the options of pandas that have not their default value."""
+    """Return the pandas options that differ from their defaults."""
     config = sys.modules.get("pandas._config.config")
     known = getattr(config, "_registered_options", {})
     if not known:
@@ -355,7 +359,8 @@ def _get_pandas(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, Any]
         value = getattr(config, "_global_config", {})
         for part in name.split("."):
             value = value[part]
-        if callable(value):  # how to show numbers
+        # Callable options are formatters, such as display.float_format.
+        if callable(value):
             options |= encode_options({name: value}, dumps)
         elif type(value) in (*PLAIN, type(None)) and value != option.defval:
             options[name] = value
@@ -417,4 +422,4 @@ _SETTINGS: Mapping[str, Setting] = {
     "matplotlib": ("matplotlib", _get_matplotlib, {}, _set_matplotlib),
     "warnings": ("warnings", _get_warnings, _USUAL_WARNINGS, set_warnings),
 }
-"""Each setting's module, and how to read it, its usual value, and how to set it."""
+"""Maps the name of each setting to its module, getter, default value and setter."""

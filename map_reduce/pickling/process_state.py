@@ -1,4 +1,4 @@
-"""Holds what this process knows about the job whose functions it has loaded."""
+"""Holds the process-wide state of the job whose functions this process has loaded."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ _CAUSES_MAX = 10
 
 
 class PreparationError(Exception):
-    """This library has failed to prepare a worker for a job. That happens while the job's functions
-    are unpickled, but is not their fault."""
+    """Raised if this library fails to prepare a worker for a job.
+
+    This happens while the job's functions are being unpickled, but they are not the cause.
+    """
 
 
 class ImportFailure(NamedTuple):
-    """A statement in a user's module that failed here, but not in the script."""
+    """A statement in a user module that succeeded in the script, but failed in this process."""
 
     file: str
     line: int
@@ -35,8 +37,10 @@ class ImportFailure(NamedTuple):
 
 
 class Replacement(NamedTuple):
-    """A class or function that came with items, and has replaced the one that its module defines.
-    The first four fields are the arguments of ``rebuild.find_or_define``."""
+    """A class or function that was sent with items, and replaces the version in its module.
+
+    The first four fields are the arguments of ``rebuild.find_or_define``.
+    """
 
     module: str
     file: str | None
@@ -47,112 +51,115 @@ class Replacement(NamedTuple):
 
 
 class ProcessState:
-    """The state of an ordinary process, such as a client's, until it becomes a worker."""
+    """Process-wide state of the loaded job. The defaults describe a process that is not a
+    worker."""
 
     def __init__(self) -> None:
         self.is_worker = False
         self.node = ""
-        """The address of the node that has started this process, if one has."""
+        """Address of the node that started this process, or ""."""
         self.tell_node: Callable[[Any], None] = lambda message: None
-        """Sends a frame to the node, if this is a worker."""
+        """Callback that sends a message to the node. It does nothing outside a worker."""
         self.restart_timeout: Callable[[float], None] = lambda delay_s: None
-        """Restarts the timeout of a worker's attempt, this many seconds from now."""
+        """Callback that restarts the current attempt's timeout after a delay in seconds."""
         self.send_log_record: Callable[[bytes, str], None] | None = None
-        """Sends a packed log record and its line to the node, if this is a worker."""
+        """Callback that sends a serialized log record and its text to the node. Workers only."""
         self.mark_loading: Callable[[], contextlib.AbstractContextManager[None]]
         self.mark_loading = contextlib.nullcontext
-        """Attributes a worker's output within the block to the loading of functions."""
+        """Context manager that attributes a worker's output to the loading of functions."""
         self.find_item_number: Callable[[], int | None] = lambda: None
-        """Returns the number of the item for which a worker logs, or None."""
+        """Callback that returns the index of the item to which log records belong, or None."""
         self.memory_mb_max = 0
-        """The memory limit of a worker's attempt in MiB; 0: no limit."""
+        """Memory limit of the current attempt in MiB, or 0 for no limit."""
         self.file_limits: dict[int, str] = {}
-        """Describes a worker's limits for files, by the ``errno`` that each of them causes."""
+        """Descriptions of the worker's file limits, by the ``errno`` that each limit causes."""
         self.holds_values = False
-        """Whether a ``per_worker`` function was called here."""
+        """Whether a ``per_worker`` function has been called in this process."""
         self.defers_imports = False
         """Whether an initializer can run before the script's imports (``script_imports.py``)."""
         self.warning_filters: tuple[tuple[Any, ...], ...] = ()
         """The script's warning filters, unless they are the default ones."""
         self.adds_bundles = False
-        """Whether a code bundle adds to the earlier ones, as in the workers of a ``Pool``."""
+        """Whether each code bundle extends the earlier ones, as in the workers of a ``Pool``."""
         self.earlier_modules: Sequence[str] = ()
-        """The user's modules that the script had imported when it made that pool."""
+        """The user modules that the script had imported when it created the ``Pool``."""
         self.installed_changes: list[tuple[str, Mapping[str, Any]]] = []
-        """The changes that the bundles have made to installed modules."""
+        """The changes that code bundles have applied to installed modules."""
         self.lines: dict[str, set[tuple[int, str]]] = {}
-        """The pieces of source files that they have brought."""
+        """The source fragments received in code bundles, by file name."""
         self.main = types.ModuleType("__main__")
-        """The module in which a worker has the objects that the script defines."""
+        """The worker's ``__main__`` module, which holds the objects that the script defines."""
         self.filled: weakref.WeakSet[Any] = weakref.WeakSet()
-        """Functions and classes that were sent by value and are complete."""
+        """Functions and classes that were sent by value, and whose state has been restored."""
         self.script_classes: set[type] = set()
-        """Those classes of them that came with the job's functions (``call_results.py``)."""
+        """Classes that were sent by value with the job's functions (``call_results.py``)."""
         self.kept_alive: list[Any] = []
-        """Objects that the script keeps alive, to which its functions have weak references."""
+        """Strong references to objects that the script owns and its functions reference weakly."""
         self.generator_notes: Sequence[str] = ()
-        """What the random generators of the script have lost on their way
-        (``random_warnings.py``)."""
+        """Flags for how sending has affected the script's RNGs (``random_warnings.py``)."""
         self.new_generators: list[Any] = []
-        """The generators that were made here with new seeds, for global variables."""
+        """Freshly seeded random generators that replace the script's global variables."""
         self.lost_seeds: list[Any] = []
-        """Those of them that had a chosen seed in the script."""
+        """The freshly seeded random generators whose originals the script had seeded explicitly."""
         self._draw_watches: JobLocal[list[Callable[[], None]]] = JobLocal(list)
         self.write_memmaps: Callable[[], None] = lambda: None
-        """Writes the changes of memmaps to their files, if any have arrived (``memmaps.py``)."""
+        """Callback that writes the changes in memmap copies to their files (``memmaps.py``)."""
         self.with_current_memmaps: Callable[[float], contextlib.AbstractContextManager[None]] | None
         self.with_current_memmaps = None
-        """Surrounds each call of an executor, so that it sees what these files hold. It takes the
-        time at which the call was submitted."""
+        """Context manager that refreshes the memmap copies from their files for an executor call.
+
+        Its argument is the time at which the call was submitted.
+        """
         self.files: Mapping[str, str | None] = {}
-        """Files of the modules that came with the job, by module name."""
+        """File paths of the modules that were sent with the job, by module name."""
         self.problems: list[ImportFailure] = []
         self.replaced: dict[tuple[str, str], Any] = {}
-        """What installed modules had in place of the script's own functions and classes."""
+        """Original attributes of installed modules that the script has monkeypatched."""
         self.executed_classes: dict[str, Any] = {}
-        """Classes that were made by running their statement, by identifier."""
+        """Classes that were recreated by executing their class statement, by identifier."""
         self.from_items: dict[int, Replacement] = {}
-        """Classes and functions that came with items and replace those of a module, by ``id``."""
+        """Classes and functions that were sent with items and replace a module's own, by ``id``."""
         self.restorer: Any = None
-        """Has the objects of the user's modules for the functions that are being unpickled."""
+        """The ``Restorer`` that supplies module objects to the functions being unpickled."""
         self.buffers: Sequence[memoryview] = ()
-        """The memory of the large arrays that came with the functions (``buffers.py``)."""
+        """Out-of-band buffers of the large arrays sent with the functions (``buffers.py``)."""
         self.is_private = False
-        """Whether this process has the script's environment variables."""
+        """Whether this process has the script's complete environment."""
         self.variables: Mapping[str, str | None] = {}
-        """Otherwise those that came with the job."""
+        """The environment variables sent with the job. Empty if ``is_private`` is true."""
         self.folder_problem = ""
-        """Why this process could not enter the script's folder (``working_folder.py``)."""
+        """Why this process could not enter the script's folder, or "" (``working_folder.py``)."""
         self.node_folder = ""
-        """Then the folder in which it has stayed."""
+        """The working folder, if this process could not enter the script's folder."""
         self.relative_path = ""
-        """The first relative path that the functions have used there (``relative_paths.py``)."""
+        """The first relative path that a function used in ``node_folder`` (``relative_paths.py``).
+        """
         self.is_importing = False
-        """Whether the modules that the script had loaded are being imported."""
+        """Whether the worker is currently importing the modules that the script had imported."""
         self.import_sites: tuple[tuple[str, int], ...] = ()
-        """The imports that have led to this worker's job (``CodeBundle.import_sites``)."""
+        """The running imports that started this worker's job (``CodeBundle.import_sites``)."""
         self.aliases: dict[str, str] = {}
-        """This run's tokens, by those of earlier runs (``aliases.py``)."""
+        """Maps the tokens of earlier runs to the current run's tokens (``aliases.py``)."""
         self.provisional_classes: set[type] = set()
-        """Classes that have the definition of an earlier run."""
+        """Classes that currently have a definition from an earlier run."""
         self.provisional_globals: set[str] = set()
-        """Globals of the script that came with such definitions."""
+        """Names of script globals whose values came with a class definition from an earlier run."""
         self.loading_earlier: set[type] = set()
-        """Classes of which such a definition is being unpickled."""
+        """Classes whose definition from an earlier run is currently being unpickled."""
 
     @property
     def draw_watches(self) -> list[Callable[[], None]]:
-        """Each warns if a function has drawn from a generator that it should not use."""
+        """Callbacks that warn if a function has used a random generator that it should not."""
         return self._draw_watches.get()
 
     def become_worker(self) -> None:
-        """Note that this process only runs user code from now on."""
+        """Mark this process as a worker, which from now on only runs user code."""
         self.is_worker = True
 
     def begin(
         self, main: types.ModuleType, files: Mapping[str, str | None], *, is_private: bool
     ) -> None:
-        """Replace the state of the previous job with that of a new one."""
+        """Discard the previous job's state, and start a new job with the given modules."""
         self.is_private = is_private
         self.main = main
         self.files = files
@@ -164,8 +171,7 @@ class ProcessState:
         self.loading_earlier = set()
 
     def same_module(self, name: str, file: str | None) -> types.ModuleType | None:
-        """Return the module of this name if it comes from this file; import it if it is found
-        here."""
+        """Return the module ``name`` if it comes from ``file``, importing it if needed, or None."""
         module = sys.modules.get(name)
         if module is None:
             if file is None or self._find_file(name) != file:
@@ -174,8 +180,7 @@ class ProcessState:
         return module if getattr(module, "__file__", None) == file else None
 
     def explain(self, error: BaseException | None) -> str:
-        """Explain an error by what this process lacks, if that can be the reason; else return
-        ""."""
+        """Return a hint if an error could be due to something missing on this node, or ""."""
         has_variables = self.is_private or is_in_script()
         if isinstance(error, KeyError) and not has_variables and _is_from_environ(error):
             return (
@@ -195,13 +200,15 @@ class ProcessState:
         return self.explain_folder(error)
 
     def describe(self, error: BaseException) -> str:
-        """Return the type and the text of an error, with the folder if that can be the reason."""
+        """Format an error's type and message, plus the working folder if that could be the
+        cause."""
         text = f"{type(error).__name__}: {error}"
         folder = self.explain_folder(error)
         return f"{text} ({folder})" if folder else text
 
     def explain_node_folder(self) -> str:
-        """Say that this process is not in the script's folder, and what to write."""
+        """Return a hint that explains why this process is not in the script's folder, and the
+        fix."""
         return (
             f"On node {self.node}, relative paths start at {self.node_folder or _DELETED}, because "
             f"{self.folder_problem}. Give a full path that all nodes can use, or read and write "
@@ -209,13 +216,14 @@ class ProcessState:
         )
 
     def explain_folder(self, error: BaseException | None) -> str:
-        """Name the working folder, if the error can be about a relative path."""
+        """Return a hint about the working folder if an error might involve a relative path, or
+        ""."""
         folder = current_folder()
         is_foreign = bool(self.folder_problem) and folder == self.node_folder
         path = _find_relative_path(error)
         if not is_foreign:
             return path and f"the relative path {path!r} starts at {folder or _DELETED}"
-        # Not all libraries name the file, or raise an OSError.
+        # Some libraries omit the file name, or raise something other than OSError.
         is_unnamed = (
             isinstance(error, OSError)
             and error.filename is None
@@ -224,7 +232,7 @@ class ProcessState:
         return self.explain_node_folder() if path or is_unnamed or self.relative_path else ""
 
     def _find_file(self, name: str) -> str | None:
-        """Return the file from which a module would be imported, without running it."""
+        """Return the file from which a module would be imported, without importing it."""
         if name in self.files:
             return self.files[name]
         path: Sequence[str] | None = None
@@ -240,11 +248,12 @@ class ProcessState:
 
 
 def _find_relative_path(error: BaseException | None) -> str:
-    """Return the relative path that an error or one of its causes names, or ""."""
+    """Return the relative path named by an error or by one of its causes, or ""."""
     for _ in range(_CAUSES_MAX):
         if error is None:
             break
-        if isinstance(error, OSError) and error.errno:  # an HTTPError has none, and an address
+        # Checking errno excludes HTTPError, whose filename is a URL.
+        if isinstance(error, OSError) and error.errno:
             path = as_relative_path(error.filename) or as_relative_path(error.filename2)
             if path and not _is_command(path, error):
                 return path
@@ -253,7 +262,7 @@ def _find_relative_path(error: BaseException | None) -> str:
 
 
 def _is_command(name: str, error: OSError) -> bool:
-    """Whether the error is about a program that was searched for in PATH."""
+    """Return whether ``name`` in an OSError is a program that ``subprocess`` looked up in PATH."""
     frame = _find_raising_frame(error)
     if frame is None or frame.f_globals.get("__name__") != "subprocess":
         return False
@@ -261,7 +270,7 @@ def _is_command(name: str, error: OSError) -> bool:
 
 
 def _is_from_environ(error: KeyError) -> bool:
-    """Whether ``os.environ`` has raised the error."""
+    """Return whether a KeyError was raised by ``os.environ``."""
     frame = _find_raising_frame(error)
     return frame is not None and frame.f_globals is vars(os)
 

@@ -1,7 +1,7 @@
-"""Defines the functions that pickles call to make the user's objects again.
+"""Defines the functions that recreate the user's objects during unpickling.
 
-Stored pickles contain the names and arguments of these functions. So the functions must keep
-accepting these arguments, and a function that is renamed needs an entry in ``_legacy.py``.
+Stored pickles contain the names and arguments of these functions. Their signatures must therefore
+stay compatible, and a renamed function needs an entry in ``_legacy.py``.
 """
 
 from __future__ import annotations
@@ -31,47 +31,46 @@ Namespace = dict[str, Any]
 
 
 class FunctionState(NamedTuple):
-    """The state that a function gets after it was made, because it can refer to itself."""
+    """A function's state, which is set after creation because it can refer to the function."""
 
     slots: Mapping[str, Any]
     attributes: Mapping[str, Any]
     uses: Mapping[str, Any]
     """Globals that the function uses."""
     submodules: Sequence[Any]
-    """Submodules to import, because the code reaches them as attributes of their packages."""
+    """Submodules that must be imported because the code accesses them via their packages."""
     is_findable: bool
-    """Whether the function's module has it under its name."""
+    """Whether the function is a global of its module, under its own name."""
 
 
 class ClassState(NamedTuple):
-    """The state of a class, like :class:`FunctionState`."""
+    """A class's state, which is set after creation because it can refer to the class."""
 
     definition: Any
     uses: Mapping[str, Any]
-    """Globals that its annotations name."""
+    """Globals that the class's annotations refer to."""
     is_findable: bool
 
 
 def main_namespace(attributes: Mapping[str, Any]) -> Namespace:
-    """Return the namespace for objects that the script defines: the ``__main__`` module in a worker
-    process, and a new one elsewhere."""
+    """Return the globals for the script's objects: ``__main__`` in a worker, or else a new dict."""
     if PROCESS.is_worker:
         return vars(PROCESS.main)
     return dict(attributes)
 
 
 def import_namespace(name: str) -> Namespace:
-    """Return the namespace of a module; import the module if necessary."""
+    """Return a module's namespace, importing the module if necessary."""
     return vars(importlib.import_module(name))
 
 
 def get_global(module: str, name: str) -> Any:
-    """Return the present value of a module's global."""
+    """Return the current value of a module's global."""
     return import_namespace(module)[name]
 
 
 class FileCopy(io.StringIO):
-    """What a text file holds that the script has open. Text written to the copy would be lost."""
+    """A read-only copy of a text file that the script has open. Writes fail, as they'd be lost."""
 
     def __init__(self, text: str, position: int, name: str, mode: str) -> None:
         super().__init__(text)
@@ -97,12 +96,12 @@ class FileCopy(io.StringIO):
 
 
 def make_dispatcher(default: Callable[..., Any], others: Mapping[type, Callable[..., Any]]) -> Any:
-    """Return a function with ``functools.singledispatch``."""
+    """Create a ``functools.singledispatch`` function from its implementations."""
     return register_implementations(functools.singledispatch(default), others)
 
 
 def register_implementations(function: Any, others: Mapping[type, Callable[..., Any]]) -> Any:
-    """Register more types with a function of ``functools.singledispatch``."""
+    """Register additional implementations with a ``functools.singledispatch`` function."""
     for kind, implementation in others.items():
         if function.registry.get(kind) is not implementation:
             function.register(kind, implementation)
@@ -110,7 +109,7 @@ def register_implementations(function: Any, others: Mapping[type, Callable[..., 
 
 
 def add_entries(place: Sequence[str], entries: Mapping[Any, Any]) -> Any:
-    """Add entries to a dict of an installed module, and return this dict."""
+    """Update and return an installed module's dict, which ``place`` gives as an attribute path."""
     registry: Any = importlib.import_module(place[0])
     for name in place[1:]:
         registry = getattr(registry, name)
@@ -119,14 +118,15 @@ def add_entries(place: Sequence[str], entries: Mapping[Any, Any]) -> Any:
 
 
 def add_module_aliases(names: Mapping[str, Any]) -> dict[str, Any]:
-    """Give modules the further names that they have in the script, and return ``sys.modules``."""
+    """Add the script's module aliases to ``sys.modules``, and return ``sys.modules``."""
     for name, module in names.items():
         sys.modules.setdefault(name, module)
     return sys.modules
 
 
 def call_setter(function: Callable[..., Any], get: Callable[[], Any], value: Any) -> Any:
-    """Set what ``get_…`` returned in the script with ``set_…``, and return this function."""
+    """Call a ``set_…`` function if its getter differs from the script's value. Return the
+    setter."""
     present = get()
     if isinstance(value, Mapping):
         if changed := {k: v for k, v in value.items() if k not in present or present[k] != v}:
@@ -137,7 +137,7 @@ def call_setter(function: Callable[..., Any], get: Callable[[], Any], value: Any
 
 
 def register_codecs(searches: Sequence[Any], handlers: Mapping[str, Any]) -> Any:
-    """Register functions that search for codecs, and handlers of errors."""
+    """Register codec search functions and codec error handlers."""
     for search in searches:
         codecs.register(search)
     for name, handler in handlers.items():
@@ -146,26 +146,26 @@ def register_codecs(searches: Sequence[Any], handlers: Mapping[str, Any]) -> Any
 
 
 def register_subclasses(kind: Any, added: Sequence[type]) -> Any:
-    """Register classes with an abstract one."""
+    """Register virtual subclasses of an abstract base class, and return the base class."""
     for subclass in added:
         kind.register(subclass)
     return kind
 
 
 def set_signal_handlers(handlers: Mapping[int, Any]) -> Any:
-    """Set functions that handle signals."""
+    """Install signal handlers, given by signal number."""
     for number, handler in handlers.items():
         signal.signal(number, handler)
     return signal.signal
 
 
 def find_original(module: str, name: str) -> Any:
-    """Return what a module has under this name, or had until the script's own took its place."""
+    """Return a module attribute's original value, from before the script's monkeypatches."""
     return PROCESS.replaced.get((module, name)) or get_global(module, name)
 
 
 def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, Any]) -> Any:
-    """Run a class statement of the script in ``__main__``, once."""
+    """Execute one of the script's class statements in ``__main__``, at most once per process."""
     main = vars(PROCESS.main)
     if identifier not in PROCESS.executed_classes:
         aliases.add_globals(main, uses)
@@ -176,10 +176,10 @@ def run_statement(code: bytes, name: str, identifier: str, uses: Mapping[str, An
 
 
 def find_declared_class(identifier: str, name: str) -> Any:
-    """Return a class that this process has made in its own way.
+    """Return the class that this process already tracks under ``identifier``.
 
     Raises:
-        LookupError: it has not.
+        LookupError: the class has not been defined in this process.
     """
     cls = cloudpickle_internals.find_tracked(aliases.resolve(identifier))
     if cls is None:
@@ -191,45 +191,48 @@ def find_declared_class(identifier: str, name: str) -> Any:
 
 
 def fill_main(_: Any, uses: Mapping[str, Any]) -> None:
-    """Add globals of the script that the class uses later."""
+    """Add the script globals that a class's methods will need to ``__main__``."""
     aliases.add_globals(vars(PROCESS.main), uses)
 
 
 def load_singleton(name: str, kind: type) -> Any:
-    """Return the object of this class that the script has under this name; make it if necessary."""
+    """Return the instance of ``kind`` that ``__main__`` binds to ``name``, creating it if
+    needed."""
     main = vars(PROCESS.main if PROCESS.is_worker else sys.modules["__main__"])
     value = main.get(name)
     if type(value) is not kind:
         value = object.__new__(kind)
-        if PROCESS.is_worker or name not in main:  # a result must not replace the script's own
+        # Unpickling a result must not overwrite a global of the script.
+        if PROCESS.is_worker or name not in main:
             main[name] = value
     return value
 
 
 def make_seeded_generator(kind: Callable[[], Any]) -> Any:
-    """Return a random generator with a seed of its own."""
+    """Create a random generator with a fresh seed."""
     generator = kind()
-    if hasattr(generator, "manual_seed"):  # those of PyTorch all begin with the same seed
+    # All new PyTorch generators start with the same seed.
+    if hasattr(generator, "manual_seed"):
         generator.seed()
     PROCESS.new_generators.append(generator)
     return generator
 
 
 def make_numpy_generator(kind: Callable[[Any], Any], bits: Callable[[], Any]) -> Any:
-    """Return a generator of numpy with a seed of its own."""
+    """Create a NumPy random generator with a fresh seed."""
     generator = kind(bits())
     PROCESS.new_generators.append(generator)
     return generator
 
 
 def note_lost_seed(generator: Any) -> Any:
-    """Return a new generator, which stands for one that the script has seeded."""
+    """Record that a new random generator replaces an explicitly seeded one, and return it."""
     PROCESS.lost_seeds.append(generator)
     return generator
 
 
 def make_weak_reference(value: Any) -> weakref.ref[Any]:
-    """Return a weak reference; None gives one to an object that no longer exists."""
+    """Return a weak reference to ``value``, or a dead reference if ``value`` is None."""
     if value is None:
         return weakref.ref(set())
     PROCESS.kept_alive.append(value)
@@ -237,7 +240,7 @@ def make_weak_reference(value: Any) -> weakref.ref[Any]:
 
 
 def fill_with_attributes(value: Any, fields: tuple[Any, dict[str, Any]]) -> None:
-    """Set the state of an object and the attributes that are not part of it."""
+    """Call an object's ``__setstate__``, and then set the attributes that its state omits."""
     state, attributes = fields
     if state is not None:
         value.__setstate__(state)
@@ -245,8 +248,10 @@ def fill_with_attributes(value: Any, fields: tuple[Any, dict[str, Any]]) -> None
 
 
 def set_plain_attributes(value: Any, attributes: Mapping[str, Any]) -> None:
-    """Set plain attributes of an object that others refer to, as they may do to its lists. Only in
-    a worker: results do not change the packages of the script that opens them."""
+    """Set the attributes of a shared object, and update its lists in place, as they can be shared.
+
+    This happens only in workers, so that loading results does not modify the script's packages.
+    """
     if not PROCESS.is_worker:
         return
     for name, attribute in attributes.items():
@@ -258,13 +263,13 @@ def set_plain_attributes(value: Any, attributes: Mapping[str, Any]) -> None:
 
 
 def fill_weak(container: Any, items: Sequence[Any]) -> None:
-    """Add the items to a weak set or dict."""
+    """Add items to a weak set or weak dict, and keep them alive."""
     PROCESS.kept_alive.append(items)
     container.update(items)
 
 
 def make_context_variable(name: str, values: Mapping[str, Any]) -> contextvars.ContextVar[Any]:
-    """Return a variable of :mod:`contextvars`, with its default and its value if it has them."""
+    """Create a ``ContextVar`` with the optional "default" and "value" entries of ``values``."""
     has_default = "default" in values
     variable: contextvars.ContextVar[Any] = (
         contextvars.ContextVar(name, default=values["default"])
@@ -295,8 +300,10 @@ def make_function(
     qualname: str,
     cells: tuple[types.CellType, ...] | None,
 ) -> types.FunctionType:
-    """Return a function without its state; in a worker process, the one that ``__main__`` already
-    has."""
+    """Create a function without its state.
+
+    In a worker, an identical function that already exists in ``__main__`` is reused.
+    """
     if PROCESS.is_worker and namespace is vars(PROCESS.main):
         existing = namespace.get(qualname)
         if isinstance(existing, types.FunctionType) and not cells and existing.__code__ == code:
@@ -306,12 +313,17 @@ def make_function(
 
 
 def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None:
-    """Set a function's state, once. Existing globals stay: other functions use them, and can have
-    changed them since."""
+    """Set a function's state, unless that has already been done.
+
+    Existing globals are not overwritten, because other functions use them and might have modified
+    them.
+    """
     state = FunctionState(*fields)
     namespace = function.__globals__
     if function in PROCESS.filled:
-        if PROCESS.adds_bundles:  # another bundle has kept its later globals to itself
+        # In a Pool, an earlier bundle might not have added all of the function's globals to this
+        # namespace.
+        if PROCESS.adds_bundles:
             aliases.add_globals(namespace, state.uses)
         return
     aliases.add_globals(namespace, state.uses)
@@ -325,18 +337,19 @@ def fill_function(function: types.FunctionType, fields: tuple[Any, ...]) -> None
 
 
 def begin_class(cls: type, definition: Any) -> None:
-    """Set a part of a class's attributes, before objects of this class are made that the other
-    attributes contain."""
+    """Set the class attributes that are needed to unpickle instances in the remaining
+    attributes."""
     if cls not in PROCESS.filled:
         classes.set_state(cls, definition)
 
 
 def fill_class(cls: type, fields: tuple[Any, ...]) -> type:
-    """Set a class's state, once. Changes that a worker process has made to the class stay."""
+    """Set a class's state only once, so that a worker's later changes to the class are kept."""
     PROCESS.loading_earlier.discard(cls)
     if cls in PROCESS.filled:
         return cls
-    state = ClassState(*fields[-3:])  # what begin_class has returned can be before it
+    # The fields can be preceded by the return value of begin_class.
+    state = ClassState(*fields[-3:])
     if PROCESS.is_worker:
         PROCESS.filled.add(cls)
         if cls.__module__ == PROCESS.main.__name__:
@@ -355,11 +368,12 @@ def find_or_define(
     *,
     load: Callable[[bytes], Any] = pickle.loads,
 ) -> Any:
-    """Return a module's object if this process has or finds the same module, with the same file;
-    otherwise load the object from its definition.
+    """Return an object from its module, or else load it from its pickled definition.
+
+    The module is used only if this process can import it from the same file.
 
     Raises:
-        ImportError, AttributeError: there is neither the module nor a definition.
+        ImportError, AttributeError: the object is not importable, and there is no definition.
     """
     module = PROCESS.same_module(module_name, file and aliases.resolve(file))
     if module is not None or definition is None:
@@ -377,14 +391,18 @@ def find_or_define(
                 PROCESS.from_items[id(value)] = Replacement(
                     module_name, file, qualname, definition, value, imported
                 )
-                setattr(owner, name, value)  # so that plain pickle finds it
+                # Bind the replacement in the module, so that standard pickle can find it by name.
+                setattr(owner, name, value)
             return value
     return load(definition)
 
 
 def _lacks_state(module_name: str, value: Any) -> bool:
-    """Whether a worker has imported the object from a module that did not come with the job, and so
-    has not the script's changes. Its definition has them, if it can be made from that."""
+    """Return whether an imported object should be replaced by its pickled definition.
+
+    If a worker imports a module that was not sent with the job, its objects are missing the
+    script's changes. The definition includes them, but not every class can be recreated from it.
+    """
     if not PROCESS.is_worker or module_name in PROCESS.files or id(value) in PROCESS.from_items:
         return False
     return not (isinstance(value, type) and ownership.managing_packages(value))
@@ -400,18 +418,19 @@ def make_struct(
     identifier: str,
     _: None,
 ) -> type:
-    """Return a subclass of :class:`msgspec.Struct`, whose fields must exist from the start.
+    """Create a :class:`msgspec.Struct` subclass, whose fields must be known at creation time.
 
     Args:
-        fields: names, annotations, and the arguments for :func:`msgspec.field`.
-        after_init: a list that later gets ``__post_init__``; None if there is none.
+        fields: the name, annotation and :func:`msgspec.field` arguments of each field.
+        after_init: a list that will contain ``__post_init__``, or None if there is no such method.
     """
     import msgspec
 
     plain_bases = types.resolve_bases(bases)
     namespace: Namespace = {}
     if plain_bases != bases:
-        namespace["__orig_bases__"] = bases  # Generic makes its parameters from these
+        # typing.Generic derives the type parameters from __orig_bases__.
+        namespace["__orig_bases__"] = bases
     if after_init is not None:
 
         def __post_init__(self: Any) -> None:
@@ -430,7 +449,7 @@ def make_struct(
 
 
 def make_new_type(name: str, module: str, supertype: Any) -> Any:
-    """Return a :class:`typing.NewType`."""
+    """Create a :class:`typing.NewType` that belongs to ``module``."""
     make: Callable[..., Any] = typing.NewType
     new_type = make(name, supertype)
     new_type.__module__ = module
@@ -445,32 +464,33 @@ def make_type_parameter(
     settings: Mapping[str, Any],
     identifier: str,
 ) -> Any:
-    """Return a ``TypeVar``, ``ParamSpec`` or ``TypeVarTuple``; the same one for the same
-    identifier."""
+    """Return the ``TypeVar``, ``ParamSpec`` or ``TypeVarTuple`` for an identifier, or create it."""
     parameter = getattr(typing, kind)(name, *constraints, **settings)
     parameter.__module__ = module
     return cloudpickle_internals.find_or_track(identifier, parameter)
 
 
 def make_alias(name: str, module: str, box: list[Any]) -> Any:
-    """Return an alias, as ``type X = …`` does. Its value is put into the box later, because it can
-    contain the alias itself."""
+    """Create a type alias, like ``type X = …``.
+
+    The value is added to ``box`` later, because it can refer to the alias itself.
+    """
     namespace = {"__name__": module, "value": box.pop}
     exec(f"type {name} = value()", namespace)
     return namespace[name]
 
 
 def fill_alias(alias: Any, state: tuple[list[Any], Any]) -> None:
-    """Set the alias's value, and read it once so that the alias keeps it."""
+    """Set a type alias's value, and evaluate it once so that the alias caches it."""
     box, value = state
     box.append(value)
     assert alias.__value__ is value
 
 
 def make_generic_alias(name: str, module: str, value: Any, parameters: tuple[Any, ...]) -> Any:
-    """Return an alias, as ``type X[T] = …`` does."""
+    """Create a generic type alias, like ``type X[T] = …``."""
     make: Callable[..., Any] = typing.TypeAliasType  # type: ignore[attr-defined]
-    # TypeAliasType takes the module from the calling code.
+    # TypeAliasType takes its __module__ from the caller's globals.
     namespace = {"__name__": module, "make": make, "given": (name, value, parameters)}
     exec("made = make(*given[:2], type_params=given[2])", namespace)
     return namespace["made"]

@@ -1,17 +1,17 @@
 """Warns if a function uses a relative path on a node that cannot enter the script's folder.
 
-Only worker processes of such nodes import this module. They wrap the functions through which Python
-code reaches files: ``open``, some of ``os``, and ``sqlite3.connect``. Compiled libraries and child
-processes that open a file by themselves go unnoticed. An audit hook would not see
-``os.path.exists``, and would slow down code that uses no file: each ``id()`` is an event.
+Only the workers of such nodes import this module. It wraps the functions through which Python code
+accesses files: ``open``, several ``os`` functions, and ``sqlite3.connect``. Files that C extensions
+or child processes open directly are not detected. An audit hook would miss ``os.path.exists``, and
+would slow down code that uses no files, because every ``id()`` call raises an audit event.
 
-These uses do not concern the answer, and cause no warning:
+The following accesses do not affect the result, so they cause no warning:
 
-- Installed packages look for files of their own while they are imported, and ask whether a text
-  happens to be the name of a file.
-- The script's modules get their state from the script after the import. So a file that they miss on
-  this node makes no difference.
-- User code, or the setup of an mrjob program, has entered a folder of its own choice.
+- Installed packages look for their own files on import, and test whether a string happens to be a
+  file name.
+- The user's modules receive their state from the script after the import. So it does not matter if
+  they fail to find a file on this node.
+- User code, or the setup of an mrjob program, has deliberately changed the working folder.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ _PATH_PARAMETERS: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("rename", "replace", "link"), ("src", "dst")),
     "symlink": ("", "dst"),
 }
-"""The first parameters of functions of ``os``; "" if one does not start at the working folder."""
+"""The leading parameters of each watched ``os`` function. "" marks a parameter to ignore."""
 
 _OWNERS = (
     *("builtins", "io", "_io", "os", "posix", "bz2", "tarfile"),
     *("pathlib:_NormalAccessor", "glob:_StringGlobber"),
 )
-"""Modules and classes that have these functions under some name, in some version of Python."""
+"""Modules and classes that hold references to the watched functions in some Python version."""
 
 _PATH_MODULES = frozenset(("os", "posixpath", "genericpath", "pathlib", "glob", "logging"))
-"""Modules that ask about a path only for their caller."""
+"""Modules that query paths only on behalf of their callers."""
 
 _SOURCE_READERS = ("importlib._bootstrap", "_frozen_importlib", "linecache")
 
@@ -57,7 +57,7 @@ _DATABASES_WITHOUT_FOLDER = (":memory:", "file::memory:", "file:/")
 
 @functools.cache
 def watch_relative_paths() -> None:
-    """Watch this process for the rest of its life."""
+    """Permanently wrap this process's file functions, so that relative paths cause a warning."""
     watched = [_Watched(getattr(os, name), names) for name, names in _PATH_PARAMETERS.items()]
     for ability in ("fd", "dir_fd", "follow_symlinks", "effective_ids"):
         able = getattr(os, f"supports_{ability}")
@@ -81,7 +81,10 @@ def _install(wrappers: Iterable[_Watched], owners: Iterable[str]) -> None:
 
 
 class _Watched:
-    """Stands for a built-in function. Like that, it pickles by name and never becomes a method."""
+    """A wrapper that checks the arguments of a built-in function for relative paths.
+
+    Like a built-in function, it is pickled by name and is never bound as a method.
+    """
 
     __wrapped__: Callable[..., Any]
     __name__: str
@@ -97,7 +100,8 @@ class _Watched:
         if not PROCESS.is_importing:
             _warn_of(path)
         result = self.__wrapped__(*arguments, **keywords)
-        if PROCESS.is_importing:  # only now is it certain that the module received a file
+        # During imports, warn only if the call succeeded, which means that the module found a file.
+        if PROCESS.is_importing:
             _warn_of(path)
         return result
 
@@ -105,7 +109,7 @@ class _Watched:
         return self.__name__
 
     def _find_path(self, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> str:
-        """Return the first argument that starts at the working folder, or ""."""
+        """Return the first argument that is relative to the working folder, or ""."""
         for place, name in enumerate(self._parameters):
             given = arguments[place] if place < len(arguments) else keywords.get(name)
             path = as_relative_path(os.curdir if given is None else given)
@@ -131,9 +135,10 @@ def _is_users(module: str) -> bool:
 
 
 def _asks_for_user(frame: FrameType | None) -> bool:
-    """Whether user code asks, or a job's function is itself one such as ``os.path.exists``."""
+    """Return whether a path query is from user code, or from a job function like ``os.stat``."""
     while frame is not None and _module_of(frame).partition(".")[0] in _PATH_MODULES:
-        if frame.f_code.co_name == "relpath":  # the working folder cancels out
+        # In relpath, the working folder cancels out of the result.
+        if frame.f_code.co_name == "relpath":
             return False
         frame = frame.f_back
     module = _module_of(frame)
@@ -141,7 +146,7 @@ def _asks_for_user(frame: FrameType | None) -> bool:
 
 
 def _reads_source(frame: FrameType | None) -> bool:
-    """Whether the call is part of the import of an installed package, or of a traceback."""
+    """Return whether a file access is part of importing an installed package, or of a traceback."""
     while frame is not None and not _is_users(module := _module_of(frame)):
         if module.startswith(_SOURCE_READERS):
             return True

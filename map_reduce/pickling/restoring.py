@@ -1,9 +1,11 @@
-"""Gives the modules that a worker has imported the state that they had in the script.
+"""Restores the script's state in the user modules that a worker has imported.
 
-First, nodes (``state.py``) are paired with the objects that the imports have made in the same
-places. No object is paired twice, so a variable that the script has given a new value does not
-change the old one. Then paired objects are updated in place, because installed packages can refer
-to them too, and the others are made anew.
+The state is an object graph (``state.py``), which is restored in two phases:
+
+1. Each node is *paired* with the object that the import created at the same location. No object is
+   paired twice, so a variable that the script has rebound does not modify its old value.
+2. Paired objects are updated in place, because installed packages can refer to them too. All other
+   objects are created from scratch.
 """
 
 from __future__ import annotations
@@ -40,37 +42,43 @@ from map_reduce.pickling.state import KEEP, ArrayPiece, ModulesState, ObjectNode
 
 _ABSENT: Any = object()
 _NESTING_MAX = 20
-"""How many levels of an object are filled at once when it is needed as a key or in a pickle."""
+"""Maximum depth to which an object is filled eagerly when a dict key or a pickle needs it."""
 _THREADING_PACKAGES = frozenset(("threading", "queue", "logging", "concurrent", "multiprocessing"))
-"""Objects of these packages are never changed in place, because a thread can be using them."""
+"""Packages whose objects are never updated in place, because a thread might be using them."""
 
 
 class Restorer:
-    """Makes the objects of a state."""
+    """Recreates the objects in a ``ModulesState`` graph, reusing imported objects where
+    possible."""
 
     def __init__(self, modules_state: ModulesState) -> None:
         self._nodes = modules_state.nodes
         self._pieces = modules_state.pieces
         self._objects: dict[int, Any] = {}
         self._paired: dict[int, Any] = {}
-        self._known: dict[int, int | PieceReference] = {}  # by ``id``
+        # object id -> node number, or location in a pickled chunk
+        self._known: dict[int, int | PieceReference] = {}
         self._unfilled: dict[int, None] = {}
         self._loaded: dict[int, dict[int, Any]] = {}
         self._piece_nodes = {node.piece: number for number, node in enumerate(modules_state.nodes)}
         self._installed: dict[int, Any] = {}
 
     def restore(self, kept: Collection[str] = ()) -> None:
-        """Change the imported modules, except for those in ``kept``."""
+        """Apply the state to all imported user modules, except those named in ``kept``."""
         self._installed = state.installed_globals()
         self._keep_modules(kept)
         self._pair_modules(sys.modules)
         self._fill_all()
-        for number in self._objects:  # this frees the objects that were replaced
+        # Drop the references to the imported objects, so that the replaced ones are freed.
+        for number in self._objects:
             self._paired.pop(number, None)
 
     def import_again(self, names: Iterable[str], kept: Collection[str]) -> None:
-        """Import modules, and undo what that does to those in ``kept``. Their state is from after
-        the same imports in the script, so a list of plugins, for example, is complete already."""
+        """Import modules, and undo their side effects on the modules in ``kept``.
+
+        The state of those modules was captured after the script ran the same imports. So a list of
+        plugins, for example, is already complete.
+        """
         self._pair_modules(kept)
         saved = [
             (node.form, value, state.get_entries(node.form, value))
@@ -82,7 +90,7 @@ class Restorer:
             importlib.import_module(name)
         os.environ.update(variables)
         for form, value, entries in saved:
-            # Only the import can make what the script could not send, such as a connection.
+            # Keep imported values that the script could not send, such as connections.
             made = dict(state.get_entries(form, value))
             for place, (key, former) in enumerate(entries):
                 if type(former) is unsent.UnsentValue:
@@ -99,8 +107,11 @@ class Restorer:
         return numbers
 
     def _keep_modules(self, names: Collection[str]) -> None:
-        """Use the objects of these modules as they are. They only get the values that an earlier
-        bundle has left out, because its functions did not need them."""
+        """Reuse the objects of the named modules without updating them.
+
+        Only values that an earlier bundle omitted, because its functions did not need them, are
+        filled in.
+        """
         numbers = self._pair_modules(names)
         self._unfilled.clear()
         for number in numbers:
@@ -110,7 +121,7 @@ class Restorer:
                     namespace[name] = self._get_value(part)
 
     def shared(self, reference: int | PieceReference) -> Any:
-        """Return an object that the functions of the job share with the modules."""
+        """Return a fully restored object that the job's functions share with the user's modules."""
         value = self.resolve(reference)
         self._fill_all()
         return value
@@ -130,7 +141,8 @@ class Restorer:
             if type(current) is LAZY_IMPORT and node.form != state.NAMED:
                 try:
                     current = current.resolve()
-                except ImportError:  # the script has put something else in its place
+                except ImportError:
+                    # The script has bound the name to something else.
                     continue
             if number in self._paired or number in self._objects or not self._fits(node, current):
                 continue
@@ -138,7 +150,9 @@ class Restorer:
             if node.form <= state.COLLECTION or node.form == state.MARKER:
                 self._adopt(number, current)
             if node.form == state.FUNCTION:
-                for key, cell in node.parts:  # at once, so that no other function takes them
+                # Claim the closure cells immediately, so that no other function is paired with
+                # them.
+                for key, cell in node.parts:
                     if type(key) is int and cell[0] not in self._objects:
                         self._paired[cell[0]] = current.__closure__[key]
                         self._adopt(cell[0], current.__closure__[key])
@@ -146,7 +160,7 @@ class Restorer:
             todo += self._children(node, current)
 
     def _children(self, node: ObjectNode, current: Any) -> Iterable[tuple[Any, Any]]:
-        """Return the parts of a node with the objects in their places."""
+        """Pair each child of a node with the object at the same key in ``current``."""
         if not node.parts:
             return ()
         entries = state.get_entries(node.form, current)
@@ -158,7 +172,7 @@ class Restorer:
         ]
 
     def _fits(self, node: ObjectNode, current: Any) -> bool:
-        """Whether an object of this process can become that of the node."""
+        """Return whether an existing object can be reused for a node of the state graph."""
         form = node.form
         kind = type(current)
         if id(current) in self._known:
@@ -220,7 +234,7 @@ class Restorer:
             PROCESS.filled.add(value)
 
     def _get_value(self, part: Any) -> Any:
-        """Return the object for a part. It is filled later."""
+        """Return the object for a node reference or an atom. Its contents might not be set yet."""
         if type(part) is not tuple:
             return part
         (number,) = part
@@ -236,7 +250,7 @@ class Restorer:
         return self._objects[number]
 
     def _filled_value(self, part: Any, levels: int = _NESTING_MAX) -> Any:
-        """Return the object for a part, with its contents."""
+        """Return the object for a node reference or an atom, filled up to ``levels`` deep."""
         value = self._get_value(part)
         is_data = type(part) is tuple and self._nodes[part[0]].form >= state.INSTANCE
         if is_data and levels and part[0] in self._unfilled:
@@ -310,13 +324,15 @@ class Restorer:
             and _can_take_over(current, value)
             and 0 in self._loaded[node.piece]
         ):
-            current.__dict__ = vars(value)  # the same dict, because its parts can refer to the copy
+            # Share the dict instead of copying it, because its values can refer to the unpickled
+            # object.
+            current.__dict__ = vars(value)
             self._loaded[node.piece][0] = value = current
             self._known[id(current)] = node.piece, 0
         return value
 
     def _is_unchanged(self, number: int, current: Any, *, is_contents: bool) -> bool:
-        """Whether ``current`` has the same pickle as the piece. If so, it replaces the piece."""
+        """Return whether ``current`` pickles to the same bytes as a chunk, and reuse it if so."""
         piece = self._pieces[number]
         file = state.PieceFile(0, piece.size)
         references = state.ReferenceTracker(self._known)
@@ -339,7 +355,7 @@ class Restorer:
             writer.dump(current)
         except MemoryError:
             raise
-        except Exception:  # noqa: BLE001  it is larger, or a user's __reduce__ raises an error
+        except Exception:  # noqa: BLE001  the pickle is too large, or a user's __reduce__ failed
             return False
         file.add_buffers(left_out)
         if file.hash.digest() != piece.digest:
@@ -400,7 +416,7 @@ class Restorer:
             self._replace(number, _placeholder_for(node, error))
 
     def _entries(self, node: ObjectNode, target: Any, levels: int) -> Iterable[tuple[Any, Any]]:
-        """Return the keys and values that the object must have."""
+        """Return the (key, value) entries that ``target`` should have after it is restored."""
         present = {k: v for k, v in state.get_entries(node.form, target) if type(k) in ATOMS}
         entries = []
         for key, part in node.parts:
@@ -412,14 +428,14 @@ class Restorer:
         return entries
 
     def _is_left_to_worker(self, part: Any, value: Any) -> bool:
-        """Whether a place keeps the value that the import gave it, instead of a placeholder."""
+        """Return whether to keep the imported value instead of an ``UnsentValue`` placeholder."""
         if type(value) is not unsent.UnsentValue:
             return False
         node = self._nodes[part[0]]
         return bool(node.detail[2]) if node.form == state.UNSENT else node.form == state.NAMED
 
     def _replace(self, number: int, placeholder: Any) -> None:
-        """Put a placeholder in all places of an object that could not be filled."""
+        """Replace every reference to an object that could not be restored with a placeholder."""
         self._objects[number] = placeholder
         for holder, node in enumerate(self._nodes):
             if any(part == (number,) for _, part in node.parts) and holder in self._objects:
@@ -442,7 +458,7 @@ class _PieceUnpickler(pickle.Unpickler):
 
 
 def _update(form: int, target: Any, entries: Iterable[tuple[Any, Any]]) -> None:
-    """Give the object exactly these entries."""
+    """Update ``target`` in place so that it has exactly the given entries."""
     if form == state.MAPPING:
         wanted = dict(entries)
         target.clear()
@@ -483,6 +499,7 @@ def _delete(form: int, target: Any, key: Any, value: Any) -> None:
         if not is_by_python and not ownership.managing_packages(target):
             type.__delattr__(target, key)
     elif form == state.MODULE:
+        # Keep the attributes that the import system has added for submodules.
         if sys.modules.get(f"{target.__name__}.{key}") is not value or value is None:
             del vars(target)[key]
     elif form == state.INSTANCE and key in copyreg._slotnames(type(target)):  # type: ignore[attr-defined]

@@ -1,8 +1,8 @@
 """Reads the pickled results of reduce tasks.
 
-A task's results are a series of pickled ``([keys], [values])``, as
-``execution/reduce/output_writer.py`` writes them. Compiled code puts plain ones straight into a
-dict; pickle reads all others.
+A task's output is a sequence of pickled ``([keys], [values])`` pairs, written by
+``execution/reduce/output_writer.py``. The C extension loads built-in data directly into a dict.
+Everything else is loaded with pickle.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from map_reduce.util.gc_pause import gc_paused
 from map_reduce.util.native import compiled
 
 Lists = tuple[list[Any], list[Any]]
-"""Keys, and the result for each key."""
+"""A list of keys, and a parallel list of their results."""
 
 
 LoadNext = Callable[[BinaryIO], Any]
-"""Returns the value of a file's next pickle."""
+"""A function that loads the next pickle from a file."""
 
 Parts = Sequence[tuple[bytes, int]]
-"""The bytes of each task's results, and how many results they are."""
+"""The serialized output of each task, with the number of results that it contains."""
 
 _FRAME_HEADER = pickle.PROTO + b"\x05" + pickle.FRAME
 
@@ -35,10 +35,10 @@ _PLAIN_PREFIXES = (pickle.EMPTY_LIST + pickle.MARK, pickle.EMPTY_LIST * 2)
 
 
 def read_result_lists(file: BinaryIO, job_id: str, load_next: LoadNext) -> Iterator[Lists]:
-    """Yield the results from the file's position to its end.
+    """Yield (keys, values) lists from a result file, starting at its current position.
 
     Raises:
-        UserCodeError: the results do not unpickle in this process.
+        UserCodeError: the results cannot be unpickled in this process.
     """
     start = file.tell()
     end = file.seek(0, io.SEEK_END)
@@ -47,7 +47,8 @@ def read_result_lists(file: BinaryIO, job_id: str, load_next: LoadNext) -> Itera
         try:
             with gc_paused():
                 keys, values = load_next(file)
-        except Exception as error:  # a user's class can raise anything while it unpickles
+        except Exception as error:
+            # A user's class can raise anything while it is unpickled.
             raise UserCodeError(
                 f"the results of job {job_id} cannot be unpickled here: "
                 f"{type(error).__name__}: {error}"
@@ -58,14 +59,14 @@ def read_result_lists(file: BinaryIO, job_id: str, load_next: LoadNext) -> Itera
 def read_result_dict(
     parts: Iterable[tuple[BinaryIO, int]], job_id: str, load_next: LoadNext
 ) -> dict[Any, Any]:
-    """Return the results of all parts, in order. Each part comes with its number of results.
+    """Read (file, result count) pairs into one dict, preserving their order.
 
     Raises:
         BadKeyError: several results have equal keys.
-        UserCodeError: as :func:`read_result_lists`.
+        UserCodeError: the results cannot be unpickled in this process.
     """
-    # A dict that has had another key than a str keeps the hashes of its keys. So it need not read
-    # all over memory to tell keys apart, and a large one is filled a fifth sooner.
+    # Once a dict has held a non-str key, CPython stores the hashes of its keys in the table. This
+    # avoids cache misses when comparing keys, and fills a large dict about 20% faster.
     results: dict[Any, Any] = {None: None}
     del results[None]
     total = 0
@@ -86,7 +87,7 @@ def read_result_dict(
 
 
 def _read_plain_results(results: dict[Any, Any], file: BinaryIO) -> None:
-    """Read the results that compiled code can read, and move on to the rest."""
+    """Load as many results as the C extension can read, and advance the file past them."""
     if compiled is None:
         return
     start = file.tell()
@@ -101,8 +102,10 @@ def _read_plain_results(results: dict[Any, Any], file: BinaryIO) -> None:
 
 
 def are_plain(data: bytes) -> bool:
-    """Whether compiled code has written all these pickles, so that they hold only text, numbers and
-    the like. Each of them is one frame, and unlike pickle it does not memoize the first list."""
+    """Return whether the C extension wrote all pickles in ``data``, so they hold only plain values.
+
+    Each such pickle is a single frame, and does not memoize its first list as pickle would.
+    """
     at = 0
     while data.startswith(_FRAME_HEADER, at) and data.startswith(
         _PLAIN_PREFIXES, at + _BODY_OFFSET
@@ -116,7 +119,7 @@ def are_plain(data: bytes) -> bool:
 def load_result_dict(
     parts: Parts, job_id: str, load_next: LoadNext = pickle.load
 ) -> dict[Any, Any]:
-    """Return the results of parts that are in memory, as :func:`read_result_dict` does."""
+    """Like :func:`read_result_dict`, but for task outputs that are already in memory."""
     return read_result_dict(
         ((io.BytesIO(data), records) for data, records in parts), job_id, load_next
     )

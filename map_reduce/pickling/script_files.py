@@ -1,4 +1,4 @@
-"""Protects the files that the script and its workers both write to: logs and memory maps."""
+"""Protects the log files and memory maps that both the script and its workers write to."""
 
 from __future__ import annotations
 
@@ -18,25 +18,26 @@ if TYPE_CHECKING:
     import logging
 
 FileIdentity = tuple[str, int, str]
-"""The path of a file, its inode, and its device. It is equal only on one machine."""
+"""A file's path, inode and device name. Identities from different machines never match."""
 
 _mappings: weakref.WeakKeyDictionary[Any, FileIdentity | None] = weakref.WeakKeyDictionary()
 
 _outer_logs: dict[str, str] = {}
-"""In a worker, the log files of its script. Workers that it starts must not empty them either."""
+"""In a worker, the script's log files. Nested workers must not truncate them either."""
 
 
 def stamp_file(path: str) -> FileIdentity:
-    """Describe a file. Raises OSError."""
+    """Return a file's path, inode and device name. Raises OSError."""
     status = os.stat(path)
     return path, status.st_ino, name_device(status.st_dev)
 
 
 def stamp_mapping(mapping: Any, address: int, path: str) -> FileIdentity | None:
-    """Describe the file of an ``mmap`` that contains this address; None if it was deleted.
+    """Return the identity of the file behind an ``mmap``, or None if the file was deleted.
 
     Args:
-        path: the name under which it was opened. Another file can have taken that name.
+        address: a memory address inside the mapping.
+        path: the path under which the file was opened. It might now refer to a different file.
     """
     if mapping not in _mappings:
         path = find_mapped_file(address) or path
@@ -48,11 +49,12 @@ def stamp_mapping(mapping: Any, address: int, path: str) -> FileIdentity | None:
 
 
 def find_log_file(handler: logging.Handler) -> str:
-    """Return the path of the file to which a handler writes; "" if there is none."""
+    """Return the path of the file to which a log handler writes, or ""."""
     import logging
 
     if isinstance(handler, logging.FileHandler):
-        # pytest's writes to the null device, and shows the lines in a way that needs its process.
+        # pytest's file handler writes to the null device, and displays the lines in a way that
+        # works only in its own process.
         return "" if handler.baseFilename == os.path.abspath(os.devnull) else handler.baseFilename
     if type(handler) is logging.StreamHandler:
         with contextlib.suppress(AttributeError, OSError, TypeError, ValueError):
@@ -63,13 +65,17 @@ def find_log_file(handler: logging.Handler) -> str:
 
 
 def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
-    """Make these handlers append, so that they do not write over the lines that workers write to
-    the same files, as on import. Return the argument for :func:`keeping_contents`."""
+    """Switch log handlers to append mode, and return the argument for :func:`keeping_contents`.
+
+    Otherwise the handlers would overwrite the lines that workers write to the same files, for
+    example on import.
+    """
     files = {stamp[0]: "memmap" for stamp in [*_mappings.values()] if stamp} | _outer_logs
     for handler in handlers:
         if path := find_log_file(handler):
             files[os.path.realpath(path)] = "log"
-            with contextlib.suppress(OSError, ValueError):  # it is closed, or cannot be opened
+            # Skip files that are closed or cannot be opened.
+            with contextlib.suppress(OSError, ValueError):
                 _make_appending(handler)
     return files
 
@@ -77,7 +83,9 @@ def share_files(handlers: list[logging.Handler]) -> dict[str, str]:
 def _make_appending(handler: Any) -> None:
     with handler.lock or contextlib.nullcontext():
         if "w" in getattr(handler, "mode", "") and not getattr(handler, "_closed", False):
-            if handler.stream is None:  # with ``delay``, its first line would empty the file
+            # With ``delay=True``, the file is not open yet. Open it now, because the first record
+            # would otherwise truncate it.
+            if handler.stream is None:
                 handler.stream = handler._open()
             handler.mode = handler.mode.replace("w", "a")
         if hasattr(handler.stream, "fileno"):
@@ -87,8 +95,11 @@ def _make_appending(handler: Any) -> None:
 
 @contextlib.contextmanager
 def keeping_contents(files: Mapping[str, str]) -> Iterator[None]:
-    """Keep the user's modules from emptying these files when a worker imports them again. A log is
-    opened for appending. A memory map gets a temporary file, until the script's array arrives."""
+    """Prevent the user's modules from truncating ``files`` when a worker imports them.
+
+    A log file is opened in append mode instead. A memory map gets a temporary file, which is used
+    until the script's array is restored.
+    """
     _outer_logs.update({path: use for path, use in files.items() if use == "log"})
     plain_open = builtins.open
 

@@ -1,8 +1,8 @@
-"""Detects the objects that ``multiprocessing`` shares, and explains why workers cannot use them.
+"""Detects the shared objects of ``multiprocessing``, and explains why workers cannot use them.
 
-They work only in children of the process that has made them. Most refuse to be pickled. The
-objects of a manager fail when they are unpickled on another machine (``managers.py``). A connection
-would arrive as the number of a descriptor, which means another file in a worker.
+These objects work only in children of the process that created them, and most cannot be pickled.
+Manager proxies fail when they are unpickled on another machine (``managers.py``). A connection
+would be sent as a file descriptor number, which refers to a different file in a worker.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ MANAGER_OBJECT = (
 
 
 def holds_shared_object(root: object) -> bool:
-    """Whether an object is or contains a lock, queue or shared value. Globals do not count."""
+    """Return whether an object is or contains a shared lock, queue or value, ignoring globals."""
     pending = [root]
     seen: set[int] = set()
     while pending:
         value = pending.pop()
         kind = type(value)
-        # Every such object contains a semaphore or a block of the shared heap.
+        # Every shared multiprocessing object contains a semaphore or a block of the shared heap.
         if kind.__name__ in ("SemLock", "BufferWrapper"):
             return True
         if id(value) in seen or issubclass(kind, type | types.ModuleType | types.FrameType):
@@ -45,13 +45,14 @@ def holds_shared_object(root: object) -> bool:
 
 
 def is_from_manager(error: BaseException | None) -> bool:
-    """Whether unpickling has failed because an object could not connect to its manager."""
+    """Return whether an unpickling error comes from a proxy that failed to reach its manager."""
     frames = traceback.walk_tb(error.__traceback__ if error else None)
     return any(frame.f_globals.get("__name__") == "multiprocessing.managers" for frame, _ in frames)
 
 
 def reduce_connection(connection: Any) -> Any:
-    """Reduce a connection to a value that fails if it is used; a function can just hold one."""
+    """Reduce a connection to a placeholder that fails only on use, as a function might not use
+    it."""
     from map_reduce.pickling.unsent import UnsentValue
 
     reason = "it works only in the process that opened it"

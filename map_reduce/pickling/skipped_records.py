@@ -1,11 +1,11 @@
-"""The records and keys that a job has skipped, and the format in which they are stored.
+"""Defines the records and keys that a job has skipped, and their storage format::
 
     ┌ 8 bytes ┐┌ StoredRecord ┐┌ 8 bytes ┐┌ …
     │ length  ││ msgpack      ││ length  ││
     └─────────┘└──────────────┘└─────────┘└ …
 
-Files in this format can be joined. The user's objects are pickled one by one, so one that cannot be
-unpickled costs nothing else.
+Files in this format can be concatenated. Each of the user's objects is pickled separately, so an
+object that cannot be unpickled does not affect the others.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ class SkippedRecord:
         key: the key that was passed to map or reduce.
         source: the input record from which the earlier steps of the stage produced ``record``. If
             there are no such steps, it is ``record`` itself.
-        file: the file of the input record, or "".
-        number: its number in the file or the input, counted from 0; None for a key.
-        step: "map", "reduce", "read", or the description of a pipeline's step.
-        error_type: the name of the error's class, such as "ValueError".
-        error: the error's text, as in "ValueError: math domain error".
+        file: the file that contains the input record, or "".
+        number: the zero-based index of the input record in its file or input; None for a key.
+        step: "map", "reduce", "read", or the description of a pipeline step.
+        error_type: the name of the exception class, such as "ValueError".
+        error: the error message, such as "ValueError: math domain error".
     """
 
     record: Any
@@ -53,9 +53,9 @@ class SkippedRecord:
 
 
 class StoredRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A :class:`SkippedRecord` with pickles for its objects. The order of the fields is a format.
+    """The stored form of a :class:`SkippedRecord`, in which the user's objects are pickled.
 
-    ``source`` is None if it is the record.
+    Stored files depend on the order of the fields. ``source`` is None if it is the record itself.
     """
 
     record: bytes
@@ -69,7 +69,7 @@ class StoredRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 def write_record(file: IO[bytes], skipped: SkippedRecord) -> None:
-    """Write a record at the file's position. Raises OSError."""
+    """Write a skipped record at the file's current position. Raises OSError."""
     stored = StoredRecord(
         _dump(skipped.record),
         _dump(skipped.key),
@@ -86,20 +86,20 @@ def write_record(file: IO[bytes], skipped: SkippedRecord) -> None:
 
 
 def read_frame(file: IO[bytes]) -> bytes:
-    """Return all bytes of the record at the file's position; b"" at its end. Raises OSError."""
+    """Read the next record's frame, including its length prefix, or b"" at EOF. Raises OSError."""
     length = file.read(_LENGTH_BYTES)
     return length + file.read(int.from_bytes(length, "big"))
 
 
 def decode_frame(frame: bytes, loads: Callable[[bytes], Any]) -> SkippedRecord:
-    """Return the record in the bytes from :func:`read_frame`. ``loads`` unpickles."""
+    """Decode a frame from :func:`read_frame`, and unpickle its objects with ``loads``."""
 
     def load(data: bytes) -> Any:
         try:
             return loads(data)
         except MemoryError:
             raise
-        except Exception:  # noqa: BLE001  a user's class can raise anything; None stands for it
+        except Exception:  # noqa: BLE001  a user's class can raise anything; fall back to None
             return None
 
     stored = msgpack_decoder(StoredRecord).decode(frame[_LENGTH_BYTES:])
@@ -123,5 +123,5 @@ def _dump(value: Any) -> bytes:
         return pickler.dump_bytes(value, pickler.DataPickler)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything; None stands for it
+    except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything; fall back to None
         return pickle.dumps(None, PROTOCOL)

@@ -1,7 +1,7 @@
-"""Reduces objects of particular types that pickle or cloudpickle would get wrong.
+"""Defines pickle reducers for types that pickle or cloudpickle would handle incorrectly.
 
-A *reducer* here is a function that returns what ``__reduce__`` would return for an object. It has
-nothing to do with the reduce function of a job.
+In this module, a *reducer* is a function that returns what an object's ``__reduce__`` would return.
+It is unrelated to a job's reduce function.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PLAIN_TYPES = frozenset((int, float, str, bytes, bool, tuple, type(None)))
 CLOUDPICKLE_TYPE_MODULES = frozenset(
     ("builtins", "_io", "_weakrefset", "abc", "dataclasses", "logging", "typing")
 )
-"""The modules of the types for which cloudpickle has its own functions."""
+"""Modules that define the types for which cloudpickle has built-in reducers."""
 
 _TYPE_PARAMETER_OPTIONS = ("bound", "covariant", "contravariant", "infer_variance")
 
@@ -51,28 +51,31 @@ _WRAPT_TYPES = frozenset(
         ("wrapt.decorators", "_AdapterFunctionWrapper"),
     )
 )
-"""Types of functions with a decorator of wrapt."""
+"""The (module, name) of each wrapper type that wrapt's decorators return."""
 
 
 @functools.lru_cache(maxsize=1024)
 def find_cloudpickle_reducer(kind: Any) -> Callable[[Any], Any] | None:
-    """Return cloudpickle's function for objects of this type, if it has one."""
+    """Return cloudpickle's reducer for a type, or None."""
     if issubclass(kind, types.FunctionType | types.BuiltinFunctionType | type):
         return None
+    # Importing cloudpickle takes longer than a small job. If it is not imported yet, nobody can
+    # have registered additional types with it.
     if kind.__module__ not in CLOUDPICKLE_TYPE_MODULES and "cloudpickle" not in sys.modules:
-        return None  # importing it takes longer than a small job, and nobody has added types to it
+        return None
     return cloudpickle_internals.find_type_reducer(kind)
 
 
 @functools.lru_cache(maxsize=1024)
 def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
-    """Return the function that reduces objects of this type; None if pickle does it well."""
+    """Return the custom pickle reducer for a type, or None if default pickling works."""
     if issubclass(kind, enum.Enum):
         return _reduce_member
     if (kind.__module__, kind.__name__) == ("random", "Random"):
         return reduce_marker
     if (kind.__module__, kind.__name__) == ("sqlalchemy.util.langhelpers", "symbol"):
-        return lambda value: (kind, (value.name,))  # by itself with a hash, which differs there
+        # A symbol's own pickle includes a hash, which differs between processes.
+        return lambda value: (kind, (value.name,))
     if kind.__module__ == "ctypes" and kind.__name__ in ("CDLL", "PyDLL", "_FuncPtr"):
         from map_reduce.pickling import ctypes_objects
 
@@ -101,14 +104,15 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
 
 
 def is_manager_proxy(kind: type) -> bool:
-    """Whether this is the type of an object of a ``multiprocessing.Manager``."""
+    """Return whether a type is a ``multiprocessing.Manager`` proxy class."""
     return issubclass(kind, getattr(sys.modules.get("multiprocessing.managers"), "BaseProxy", ()))
 
 
 def _reduce_constant(places: Mapping[int, tuple[str, str]], value: Any) -> Any:
-    """Reduce an object that an installed module has as a constant to its name, because code
-    compares it by identity. Also one that consists of parts that pickle cannot load, such as
-    ``mpmath.mp``."""
+    """Reduce a constant of an installed module to its name, because code compares it by identity.
+
+    This also handles constants with parts that pickle cannot load, such as ``mpmath.mp``.
+    """
     module, name = places.get(id(value), ("", ""))
     if getattr(sys.modules.get(module), name, None) is not value:
         return NotImplemented
@@ -133,7 +137,7 @@ def _reduce_constant(places: Mapping[int, tuple[str, str]], value: Any) -> Any:
 
 
 def _has_own_classes(value: Any, attributes: Mapping[str, Any]) -> bool:
-    """Whether the object has classes that were made for it alone, and refer to it."""
+    """Return whether an object's attributes include dedicated classes that refer back to it."""
     classes = [part for part in attributes.values() if issubclass(type(part), type)]
     return any(member is value for cls in classes for member in [*vars(cls).values()])
 
@@ -145,8 +149,10 @@ def _is_plain(value: Any) -> bool:
 
 
 def reduce_marker(value: object) -> Any:
-    """Reduce ``object()``, which code also compares by identity, or a random generator, which
-    objects share, to its name if an installed module has it."""
+    """Reduce an ``object()`` or a random generator to its name, if an installed module has it.
+
+    Their identity matters: code compares sentinels with ``is``, and objects share generators.
+    """
     module, name = _installed_markers(len(sys.modules)).get(id(value), ("", ""))
     if getattr(sys.modules.get(module), name, None) is not value:
         return markers.reduce_marker(value) if type(value) is object else NotImplemented
@@ -155,8 +161,11 @@ def reduce_marker(value: object) -> Any:
 
 @functools.lru_cache(maxsize=1)
 def _installed_markers(modules: int) -> dict[int, tuple[str, str]]:
-    """Return where installed modules have such objects, by ``id``. Modules that define them are
-    last in ``sys.modules``."""
+    """Return the (module, name) of each sentinel and RNG in installed modules, by ``id``.
+
+    The last match wins, because the defining module comes last in ``sys.modules``. The ``modules``
+    argument only serves to invalidate the cache after an import.
+    """
     kinds = object, getattr(sys.modules.get("random"), "Random", object)
     return {
         id(value): (module, name)
@@ -202,13 +211,14 @@ def reduce_typing_by_value(value: Any) -> Any:
 def struct_arguments(
     value: Any, attributes: dict[str, Any], annotations: Mapping[str, Any]
 ) -> tuple[Any, ...]:
-    """Return the arguments of :func:`rebuild.make_struct`, and remove the attributes that it
+    """Return the arguments for :func:`rebuild.make_struct`, and drop the attributes that it
     sets."""
     names, encoded = value.__struct_fields__, value.__struct_encode_fields__
     defaults = dict(zip(reversed(names), reversed(value.__struct_defaults__), strict=False))
     fields = []
     for name, encoded_name in zip(names, encoded, strict=True):
-        if name in annotations:  # otherwise the field is inherited
+        # Fields that are not in the class's own annotations are inherited.
+        if name in annotations:
             options: dict[str, Any] = {"name": encoded_name}
             default: Any = defaults.get(name)
             if type(default).__name__ == "Factory":
@@ -235,7 +245,7 @@ def struct_arguments(
 
 
 def reducer_from_attributes(*names: str) -> Callable[[Any, Any], Any]:
-    """Return a function that pickles an object by its settings, which are its attributes."""
+    """Return a reducer that passes the named attributes to the constructor as keyword arguments."""
 
     def reduce(_: Any, value: Any) -> Any:
         settings = {name: getattr(value, name, None) for name in names}
@@ -252,13 +262,16 @@ reduce_json_decoder = reducer_from_attributes(
 
 
 def reduce_weak(_: Any, value: Any) -> Any:
-    """Reduce a weak dictionary. Entries arrive if something else refers to their objects."""
+    """Reduce a weak dict. An entry survives unpickling only if its object is referenced
+    elsewhere."""
     return type(value), (dict(value),)
 
 
 def _reduce_member(value: Any) -> Any:
-    """Reduce a member of an enumeration to its name, because a copy of its value, such as a
-    function, may not equal the value."""
+    """Reduce an enum member to its name, unless it has a plain value.
+
+    A copy of a value such as a function might not equal the original, so lookup by value fails.
+    """
     kind = type(value)
     if type(value._value_) in PLAIN_TYPES:
         return NotImplemented
@@ -267,7 +280,7 @@ def _reduce_member(value: Any) -> Any:
 
 
 def _reduce_wrapper(value: Any) -> Any:
-    """Reduce a function with a decorator of wrapt."""
+    """Reduce a function that is decorated with wrapt."""
     place = locate(value, value.__qualname__)
     if place is not None and not is_user_module(place[0]):
         return place[1]
@@ -289,8 +302,11 @@ def _reduce_with_attributes(value: Any) -> Any:
 
 
 def _reduce_singleton(value: Any) -> Any:
-    """Reduce an object whose class in the script says how. If that is by its name, the node has to
-    make the object, because it does not run the script."""
+    """Reduce an instance of a script class that defines ``__reduce__``.
+
+    If that method returns a global's name, the node must create the object itself, because it does
+    not run the script.
+    """
     reduced = value.__reduce_ex__(PROTOCOL)
     if type(reduced) is not str:
         return reduced
@@ -298,7 +314,7 @@ def _reduce_singleton(value: Any) -> Any:
 
 
 def reduce_file(_: Any, file: io.TextIOWrapper) -> Any:
-    """Send what a file holds; cloudpickle says why other streams cannot be sent."""
+    """Reduce a readable text file to a copy of its contents. Other streams go to cloudpickle."""
     if file.closed or file.isatty() or not (file.readable() and file.seekable()):
         return NotImplemented
     if file in (sys.stdin, sys.stdout, sys.stderr) or not hasattr(file, "mode"):

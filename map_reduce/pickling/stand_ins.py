@@ -1,6 +1,6 @@
-"""Lets a package of this library be imported under the name of the one that it stands in for.
+"""Makes one of this library's packages importable under the name of the package that it replaces.
 
-A job takes the stand-ins of its script along, so its modules import the same code in workers.
+A job includes its script's stand-ins, so the user's modules import the same code in workers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from types import ModuleType
 
 
 class _StandInFinder:
-    """Finds and loads the modules of ``package`` for imports of ``name``."""
+    """An import finder and loader that redirects imports of ``name`` to ``package``."""
 
     def __init__(self, name: str, package: str) -> None:
         self.name = name
@@ -44,7 +44,7 @@ class _StandInFinder:
 
 
 def install_stand_in(name: str, package: str) -> None:
-    """Make imports of ``name`` give ``package``, also if a package of that name is installed."""
+    """Redirect imports of ``name`` to ``package``, even if ``name`` is installed."""
     if installed_stand_ins().get(name) == package:
         return
     for imported in [*sys.modules]:
@@ -54,5 +54,5 @@ def install_stand_in(name: str, package: str) -> None:
 
 
 def installed_stand_ins() -> dict[str, str]:
-    """Return the packages that stand in for others in this process, by the names of those."""
+    """Return the active import redirections, as a mapping from import name to package."""
     return {each.name: each.package for each in sys.meta_path if isinstance(each, _StandInFinder)}

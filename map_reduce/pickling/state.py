@@ -1,11 +1,12 @@
 """Defines the format in which the state of the user's modules is sent.
 
-The state is a graph. Each module, class, function, closure variable, container and instance that
-the modules can reach is a :class:`ObjectNode`, so two names for one object refer to one node. Other
-objects, and the contents of large containers, are pickled as a :class:`PickledPiece`.
+The state is an object graph. Every module, class, function, closure cell, container and instance
+that is reachable from the modules is an :class:`ObjectNode`, so two names for the same object refer
+to the same node. Other objects, and the contents of large containers, are pickled as *chunks*,
+which stored names call "pieces" (:class:`PickledPiece`).
 
-``shipping/module_state.py`` makes the graph, and ``restoring.py`` applies it in a worker process.
-Both take objects apart with the functions of this module.
+``shipping/module_state.py`` builds the graph, and ``restoring.py`` applies it in a worker process.
+Both use the functions in this module to decompose objects.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from map_reduce.pickling.introspection import get_sent_globals, locate
 from map_reduce.pickling.markers import ATOMS
 
 MODULE, CLASS, FUNCTION, DISPATCHER, CELL, INSTANCE, MAPPING, COLLECTION = range(8)
-"""Forms of nodes whose object is changed in place."""
+"""Kinds of graph nodes whose objects are updated in place."""
 COMPOSED, NAMED, MARKER, PICKLED, UNSENT = range(8, 13)
-"""Forms of nodes whose object is kept or replaced as a whole."""
+"""Kinds of graph nodes whose objects are kept or replaced as a whole."""
 
 KEEP = ()
-"""The part for a place that keeps the value that the import gave it."""
+"""Marks an entry that keeps the value that it received on import."""
 
 MAPPINGS = frozenset((dict, defaultdict, Counter, OrderedDict))
 COLLECTIONS = frozenset((list, set, deque))
@@ -45,65 +46,69 @@ _FUNCTION_ATTRIBUTES = (
 )
 
 PieceReference = tuple[int, int]
-"""The number of a piece, and the number of an object in it."""
+"""The index of a pickled chunk, and the index of an object inside that chunk."""
 
 _DISPATCHER_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 
 
 class ObjectNode(NamedTuple):
-    """One object of the script. A *part* is an atom, ``(number of a node,)`` or :data:`KEEP`."""
+    """A node of the state graph, which represents one of the script's objects.
+
+    A *part* is a primitive value, a ``(node number,)`` reference, or :data:`KEEP`.
+    """
 
     form: int
     name: str
-    """An expression for the object, for messages."""
+    """A Python expression that identifies the object in error messages."""
     detail: Any = None
-    """Says which object of the worker can be used for this one, or how to make a new one."""
+    """Data for matching the node with an existing object in the worker, or for creating one."""
     parts: Sequence[tuple[Any, Any]] = ()
-    """The entries of the object, as parts for key and value."""
+    """The object's (key, value) entries, with each key and value encoded as a part."""
     piece: int | None = None
-    """The piece with the whole object, or with its entries."""
+    """Index of the pickled chunk that contains the whole object, or its entries."""
     is_installed: bool = False
     """Whether the object is also a global variable of an installed module."""
     token: str | None = None
-    """See ``markers.py``."""
+    """The token that preserves a sentinel's identity; see ``markers.py``."""
 
 
 class PickledPiece(NamedTuple):
-    """A pickle that can refer to nodes, and to objects of earlier pieces."""
+    """A pickled chunk of module state, which can refer to nodes and to objects in earlier
+    chunks."""
 
     data: bytes | None
-    """Followed by a pickle of the objects that others refer to. None if it is too large."""
+    """The pickle, followed by a pickle of its externally referenced objects. None if too large."""
     size: int
     digest: bytes
     is_tree: bool = False
-    """Whether :class:`TreePickler` has made it."""
+    """Whether the chunk was written by :class:`TreePickler`."""
 
 
 class ArrayPiece(NamedTuple):
-    """A piece with large arrays, whose memory is outside the pickle (``arrays.py``).
+    """A pickled chunk whose large arrays are stored in out-of-band buffers (``arrays.py``).
 
-    It is a class of its own, so that all other pieces load in versions that do not know it.
+    This is a separate class so that releases without it can still load all other chunks.
     """
 
     data: bytes | None
     size: int
     digest: bytes
-    """Of the pickle, followed by its buffers."""
+    """Digest of the pickle followed by its buffers."""
     buffers: Sequence[int]
-    """The numbers of its buffers (``buffers.py``)."""
+    """Indices of the chunk's out-of-band buffers (``buffers.py``)."""
     replaces_import: bool
-    """Whether it replaces an equal object that the import has made, to free its memory."""
+    """Whether to replace even an equal object created by the import, to free that one's memory."""
 
 
 class ModulesState(NamedTuple):
-    """The state of all modules that are sent."""
+    """The state of all user modules that are sent with a job."""
 
     nodes: Sequence[ObjectNode]
     pieces: Sequence[PickledPiece | ArrayPiece]
 
 
 def get_entries(form: int, value: Any) -> list[tuple[Any, Any]]:
-    """Return the keys and values that an object of this form consists of."""
+    """Decompose an object into (key, value) entries, according to its node kind ``form``."""
     if form == MODULE:
         items = [*get_sent_globals(vars(value)).items()]
         return [item for item in items if item[0] not in _IMPORT_ATTRIBUTES]
@@ -118,7 +123,8 @@ def get_entries(form: int, value: Any) -> list[tuple[Any, Any]]:
     if form == CELL:
         try:
             return [(0, value.cell_contents)]
-        except ValueError:  # the variable has no value
+        except ValueError:
+            # The cell is empty.
             return []
     if form == INSTANCE:
         return [entry for part in objects.attributes_and_slots(value) for entry in part.items()]
@@ -128,7 +134,7 @@ def get_entries(form: int, value: Any) -> list[tuple[Any, Any]]:
 
 
 def get_contents(form: int, value: Any) -> tuple[list[Any], list[Any]]:
-    """Return the keys and the values of a container or an instance, for a piece."""
+    """Return the keys and the values of a container or instance, as two lists for pickling."""
     if form == COLLECTION:
         return [], [*value]
     entries = value if form == MAPPING else dict(get_entries(form, value))
@@ -154,11 +160,11 @@ COMPOSITIONS: Mapping[type, tuple[Callable[[Any], Sequence[Any]], Callable[..., 
         _make_cached_function,
     ),
 }
-"""Immutable objects that can hold mutable ones: how to take them apart, and how to make them."""
+"""Maps immutable types that can contain mutable objects to (decompose, rebuild) functions."""
 
 
 def installed_globals() -> dict[int, tuple[str, str]]:
-    """Return the module and name of the data in the globals of installed modules, by ``id``."""
+    """Return the (module, name) of each data object in installed modules' globals, by ``id``."""
     code = {*ATOMS, types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType, tuple}
     return {
         id(value): (module_name, name)
@@ -170,12 +176,11 @@ def installed_globals() -> dict[int, tuple[str, str]]:
 
 
 class TooLarge(Exception):
-    """A pickle is larger than its limit."""
+    """Raised when a pickle exceeds its size limit."""
 
 
 class PieceFile:
-    """Computes the size and the digest of a pickle, and keeps it if it has at most ``kept_max``
-    bytes."""
+    """A file that measures and hashes a pickle, and stores it if it fits in ``kept_max`` bytes."""
 
     def __init__(self, kept_max: int, size_max: int | None = None) -> None:
         self.chunks: list[bytes] | None = []
@@ -185,7 +190,8 @@ class PieceFile:
         self._size_max = size_max
 
     def write(self, data: Any) -> None:
-        data = data.raw() if hasattr(data, "raw") else data  # large arrays come as buffers
+        # Pickle passes large arrays as PickleBuffer objects.
+        data = data.raw() if hasattr(data, "raw") else data
         self.size += len(data)
         if self._size_max is not None and self.size > self._size_max:
             raise TooLarge
@@ -196,14 +202,15 @@ class PieceFile:
             self.chunks = None
 
     def add_buffers(self, buffers: Sequence[memoryview]) -> None:
-        """Add memory that is outside the pickle to the size and the digest."""
+        """Include out-of-band buffers in the size and the digest."""
         for buffer in buffers:
             self.size += buffer.nbytes
             self.hash.update(buffer)
 
 
 class TreePickler(pickle.Pickler):
-    """Pickles only built-in data, and repeats shared objects. That is many times faster."""
+    """A much faster pickler for built-in data only. It has no memo, so it repeats shared
+    objects."""
 
     def __init__(self, file: PieceFile) -> None:
         super().__init__(file, PROTOCOL)
@@ -214,20 +221,21 @@ class TreePickler(pickle.Pickler):
 
 
 class ReferenceTracker:
-    """Finds the objects that a piece refers to instead of containing them.
+    """Replaces known objects with references while a chunk is pickled, and records the others.
 
     Args:
-        known: the node number or :data:`PieceReference` of objects, by ``id``.
+        known: maps an object's ``id`` to its node number or :data:`PieceReference`.
     """
 
     def __init__(self, known: Mapping[int, Any]) -> None:
         self._known = known
         self.used: set[Any] = set()
         self.contained: dict[int, Any] = {}
-        """The mutable objects in the piece by ``id``, in the order in which pickle met them."""
+        """The mutable objects inside the chunk by ``id``, in the order in which they were pickled.
+        """
 
     def persistent_id(self, value: Any) -> Any:
-        """See :mod:`pickle`."""
+        """Return the reference to a known object, or None to pickle the object inline."""
         kind: Any = type(value)
         if kind in ATOMS or kind is tuple:
             return None
@@ -241,17 +249,18 @@ class ReferenceTracker:
 
 @functools.lru_cache(maxsize=1024)
 def _is_mutable(kind: Any) -> bool:
+    # The identity of these objects is preserved by other means.
     if kind is object or issubclass(
         kind, type | types.ModuleType | enum.Enum | types.BuiltinFunctionType
     ):
-        return False  # these keep their identity by other means
+        return False
     if kind.__module__ == "typing" or kind.__module__.startswith(f"{ownership.THIS_LIBRARY}."):
         return False
-    # Not ``kind.__hash__``, which runs descriptors: that of a mock makes a further mock.
+    # Avoid ``kind.__hash__``, which invokes descriptors. On a mock, that would create another mock.
     hashes = (vars(base)["__hash__"] for base in kind.__mro__ if "__hash__" in vars(base))
     return next(hashes) in (None, object.__hash__) or ownership.is_user_class(kind)
 
 
 def is_flat(contents: tuple[list[Any], list[Any]]) -> bool:
-    """Whether there are only atoms, so that pickle can run without a search for references."""
+    """Return whether all keys and values are primitive, so that no references need tracking."""
     return all(ATOMS.issuperset(map(type, part)) for part in contents)

@@ -1,15 +1,13 @@
-"""Gives a job's code to the processes that user code starts with ``multiprocessing``.
+"""Passes a job's code to the processes that user code starts with ``multiprocessing``.
 
-This concerns the start methods "spawn" and "forkserver".
+This applies to the "spawn" and "forkserver" start methods.
 
-``multiprocessing`` gives such a process the path of the script, and runs the script again to get
-its functions. A node may not have this file, or may have another version of it. So the process
-gets the contents of the job instead: the user's modules, and ``__main__`` as it is in the worker
-process.
+``multiprocessing`` normally passes the script's path to the child, which runs the script again to
+define its functions. But a node might not have that file, or might have a different version. So the
+child receives the job's contents instead: the user's modules, and the worker's ``__main__``.
 
-``multiprocessing`` pickles the name of the module from which ``__main__`` was made.
-:class:`_MainModuleName` is such a name, and pickles as a call of
-:func:`_set_up_subprocess`.
+``multiprocessing`` pickles the name in ``__main__.__spec__`` for the child. That name is a
+:class:`_MainModuleName`, which is unpickled as a call to :func:`_set_up_subprocess`.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ _MAIN_ATTRIBUTES = ("__name__", "__doc__", "__package__", "__file__")
 
 
 def make_main_spec(sources: Sequence[ModuleSource]) -> importlib.machinery.ModuleSpec:
-    """Return the value of ``__main__.__spec__`` for a process with these modules of the user."""
+    """Return a ``__main__.__spec__`` that passes the user's modules on to child processes."""
     return importlib.machinery.ModuleSpec(_MainModuleName(sources), None)
 
 
@@ -49,7 +47,10 @@ class _MainModuleName(str):
 
 
 def _pickle_globals(defined: Mapping[str, Any]) -> Sequence[bytes]:
-    """Return one pickle, so that objects stay shared; or else one for each object that pickles."""
+    """Pickle all globals together, to preserve shared references.
+
+    If that fails, pickle each global separately, and skip the unpicklable ones.
+    """
     from map_reduce.pickling import pickler
 
     try:
@@ -65,7 +66,7 @@ def _pickle_globals(defined: Mapping[str, Any]) -> Sequence[bytes]:
 def _set_up_subprocess(
     attributes: Mapping[str, Any], sources: Sequence[ModuleSource], defined: Sequence[bytes]
 ) -> str:
-    """Give this process the modules and objects of the job."""
+    """Install the job's modules and globals in a ``multiprocessing`` child process."""
     main = types.ModuleType("__main__")
     vars(main).update(attributes)
     main.__spec__ = make_main_spec(sources)

@@ -1,7 +1,8 @@
-"""Stands in for values of the user's modules that cannot be sent, such as open connections.
+"""Provides placeholders for module-level values that cannot be sent, such as open connections.
 
-The import on the node makes its own. That one is used if it has the same fingerprint as the
-script's. Otherwise a :class:`UnsentValue` takes its place, so only a job that uses the value fails.
+Importing the module on a node creates a new value, which is used if its fingerprint matches the
+script's value. Otherwise it is replaced by an :class:`UnsentValue`, so a job fails only if it
+actually uses the value.
 """
 
 from __future__ import annotations
@@ -21,12 +22,15 @@ _ADVICE = "Create it inside the function, or when its module is imported"
 
 
 class UnsentValueError(FunctionError, NameError):
-    """A function used a value that could not be sent. As with any NameError, no record is at fault,
-    so the job does not skip records or try again."""
+    """Raised when a function uses a value that could not be sent to the workers.
+
+    As with any NameError, the input is not the cause, so the job neither skips records nor retries.
+    """
 
 
 class UnsentValue:
-    """Raises an :class:`UnsentValueError` when it is used in any way."""
+    """A placeholder for a value that could not be sent. Any use raises
+    :class:`UnsentValueError`."""
 
     def __init__(self, name: str, reason: str, advice: str = _ADVICE) -> None:
         message = f"{name} could not be sent to the workers: {reason}. {advice}"
@@ -49,11 +53,11 @@ for _name in (
 
 
 def fingerprint(value: Any) -> tuple[Any, ...]:
-    """Return the name of the object's type, followed by any details that identify its contents."""
+    """Return an object's type name, followed by any details that identify its contents."""
     kind = type(value)
     try:
         details = _identifying_details(value)
-    except Exception:  # noqa: BLE001  it is closed, or belongs to another thread
+    except Exception:  # noqa: BLE001  the object is closed, or belongs to another thread
         details = ()
     return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."), *details
 
@@ -76,6 +80,7 @@ def _identifying_details(value: Any) -> tuple[Any, ...]:
         cursor = value.cursor()
         cursor.row_factory = None
         files = [file for _, name, file in cursor.execute("pragma database_list") if name != "temp"]
-        return files, 0 if all(files) else value.total_changes  # rows in memory are not shared
+        # An in-memory database has no file and is not shared, so compare its number of changes.
+        return files, 0 if all(files) else value.total_changes
     named = [name for name in _ADDRESS_ATTRIBUTES if inspect.getattr_static(value, name, None)]
     return tuple(part for name in named if type(part := getattr(value, name)) in (str, int))

@@ -1,15 +1,16 @@
-"""Runs a job's functions in the script's working folder, if their node sees that folder.
+"""Runs a job's functions in the script's working folder, if the node can access that folder.
 
-The script sends a *stamp* of its folder with the functions. A worker process belongs to one job, so
-it can enter the folder for good, before any user code runs. The node's own process never moves.
+The script sends a *stamp* of its folder with the functions. A worker process belongs to a single
+job, so it can change its working folder permanently, before any user code runs. The node's own
+process never changes its working folder.
 
-The same path is no proof of the same folder. Neither are the same device and inode, because
-machines that were made from one image share them. A folder's times do not help as those of an input
-file do: each new file changes them. So a folder is known by its inode, and by where that is stored:
-on a device of this running system, or on a file server.
+Equal paths do not prove that two folders are the same. Neither do equal device and inode numbers,
+because machines that were created from the same image share them. Timestamps identify input files,
+but not folders, because every new file changes them. So a folder is identified by its inode and by
+where that inode is stored: on a device of this running system, or on a file server.
 
-If the node does not see the folder, the process stays where it is, and ``relative_paths.py`` warns
-as soon as that matters.
+If the node cannot access the folder, the worker stays in its current one, and ``relative_paths.py``
+warns as soon as that affects a function.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ import os
 from map_reduce.system import machine
 
 FolderStamp = tuple[str, int, str, str]
-"""The path of a folder ("" if it was deleted), its inode, its device, and its file server or ""."""
+"""A folder's path ("" if it was deleted), inode, device name, and file server ("" if none)."""
 
 
 def current_folder() -> str:
-    """Return the path of this process's working folder; "" if it was deleted."""
+    """Return the path of this process's working folder, or "" if it was deleted."""
     try:
         return os.fsdecode(os.getcwdb())
     except OSError:
@@ -31,10 +32,11 @@ def current_folder() -> str:
 
 
 def stamp_folder() -> FolderStamp:
-    """Describe the working folder of this process."""
+    """Return the stamp that identifies this process's working folder."""
     try:
         status = os.stat(os.curdir)
-    except OSError:  # this user cannot enter it
+    except OSError:
+        # The current user has no permission to access the folder.
         return current_folder(), 0, "", ""
     return (
         current_folder(),
@@ -45,10 +47,13 @@ def stamp_folder() -> FolderStamp:
 
 
 def enter_folder(stamp: FolderStamp) -> str:
-    """Make the script's folder the working folder. Return why that is impossible, or ""."""
+    """Change to the script's working folder. Return "" on success, or else the reason for
+    failure."""
     path = stamp[0]
     try:
-        if _is_stamped(os.curdir, stamp):  # then it may be deleted, or below a closed folder
+        # If this process is already in the folder, it does not matter whether the folder was
+        # deleted or has an inaccessible parent.
+        if _is_stamped(os.curdir, stamp):
             return ""
         if not path:
             return "the script's working folder was deleted"
@@ -79,13 +84,14 @@ def _is_stamped(path: str, stamp: FolderStamp) -> bool:
 
 
 def name_device(device: int) -> str:
-    """Return a name for a device that no other machine uses."""
+    """Return a name for a device that is unique across machines."""
     return f"{machine.identity()} {device}"
 
 
 def as_relative_path(value: object) -> str:
-    """Return a relative path as text; "" for all other values, such as a file descriptor."""
+    """Return ``value`` as a string if it is a relative path, or else "" (as for a descriptor)."""
     if not isinstance(value, str | bytes | os.PathLike):
         return ""
     path = os.fsdecode(value)
-    return "" if os.path.isabs(path) or path.startswith(("/", "<")) else path  # as "<string>"
+    # Names in angle brackets, such as "<string>", are not real files.
+    return "" if os.path.isabs(path) or path.startswith(("/", "<")) else path
