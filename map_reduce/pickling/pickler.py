@@ -196,10 +196,10 @@ class Pickler(pickle.Pickler):
         return locate(value, name)
 
     def _reduce_function(self, function: types.FunctionType) -> Any:
-        place = self._locate(function)
-        if place is not None and not is_sent_by_value(place[0]):
-            if is_user_module(place[0]):
-                reduced = self.reduce_own_object(function, *place)
+        location = self._locate(function)
+        if location is not None and not is_sent_by_value(location[0]):
+            if is_user_module(location[0]):
+                reduced = self.reduce_own_object(function, *location)
                 if reduced is not BY_VALUE:
                     return reduced
             elif not is_user_module(owning_module(function.__globals__)):
@@ -207,13 +207,13 @@ class Pickler(pickle.Pickler):
         return replaced_original(function) or self.function_by_value(function)
 
     def _reduce_class(self, value: type) -> Any:
-        place = self._locate(value)
-        if place is None:
+        location = self._locate(value)
+        if location is None:
             return replaced_original(value) or self.class_by_value(value)
-        if is_user_module(place[0]) and not is_sent_by_value(place[0]):
-            reduced = self.reduce_own_object(value, *place)
+        if is_user_module(location[0]) and not is_sent_by_value(location[0]):
+            reduced = self.reduce_own_object(value, *location)
             return self.class_by_value(value) if reduced is BY_VALUE else reduced
-        if place[0] is types or is_sent_by_value(place[0]):
+        if location[0] is types or is_sent_by_value(location[0]):
             return cloudpickle_internals.reduce_class_plainly(value)
         return NotImplemented
 
@@ -266,9 +266,8 @@ class Pickler(pickle.Pickler):
         """Reduce a class to its definition and the globals that its annotations refer to."""
         if cloudpickle_internals.is_builtin_type(value):
             return cloudpickle_internals.reduce_class_plainly(value)
-        if (
-            reduction := classes.reduce_derived_class(value) or _reduce_misplaced_class(value)
-        ) is not None:
+        reduction = classes.reduce_derived_class(value) or _reduce_misplaced_class(value)
+        if reduction is not None:
             return reduction
         if classes.is_sqlalchemy_model(value):
             identifier = cloudpickle_internals.identifier_for(value)
@@ -344,11 +343,13 @@ class Pickler(pickle.Pickler):
         contents = {k: v for k, v in vars(module).items() if k not in _NOT_SENT}
         return rebuild.make_module, (module.__name__,), contents
 
-    def _reduce_by_name(self, value: Any, place: Any) -> Any:
-        """Reduce an object to its place in a module, or return ``BY_VALUE``."""
-        if place is None:
+    def _reduce_by_name(self, value: Any, location: Any) -> Any:
+        """Reduce an object to its module and name, or return ``BY_VALUE`` if it has none."""
+        if location is None:
             return BY_VALUE
-        return self.reduce_own_object(value, *place) if is_user_module(place[0]) else NotImplemented
+        if is_user_module(location[0]):
+            return self.reduce_own_object(value, *location)
+        return NotImplemented
 
     def _reduce_cached(self, value: Any) -> Any:
         """Reduce a ``functools.lru_cache`` function, without its cached results."""
@@ -528,11 +529,9 @@ class IteratorSkippingPickler(Pickler):
     """A pickler that stores iterators as empty lists, without consuming them."""
 
     def reducer_override(self, value: Any) -> Any:
-        return (
-            (list, ())
-            if objects.is_pickled_as_list(type(value))
-            else super().reducer_override(value)
-        )
+        if objects.is_pickled_as_list(type(value)):
+            return list, ()
+        return super().reducer_override(value)
 
 
 def _pickle_definition(value: Any) -> bytes | None:

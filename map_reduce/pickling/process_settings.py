@@ -108,8 +108,9 @@ def capture_settings(
 
         if (django := django_settings.capture_setup(dumps)) is not None:
             settings["django"] = django
-    for name, (module, current, usual, _) in _SETTINGS.items():
-        if (value := current(dumps) if module in _SLOW_MODULES else current()) != usual:
+    for name, (module, getter, default, _) in _SETTINGS.items():
+        value = getter(dumps) if module in _SLOW_MODULES else getter()
+        if value != default:
             settings[name] = value
     return settings
 
@@ -168,14 +169,14 @@ def prepare_django(settings: Mapping[str, Any]) -> None:
 
 def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
     """Apply the settings not covered by :func:`apply_early_settings`, overriding any imports."""
-    for name, (module, _, usual, _) in _SETTINGS.items():
-        adopt = functools.partial(_apply_setting, name, settings.get(name, usual))
+    for name, (module, _, default, _) in _SETTINGS.items():
+        apply = functools.partial(_apply_setting, name, settings.get(name, default))
         if module in sys.modules:
-            adopt()
+            apply()
         elif name in settings and module in _SLOW_MODULES:
-            when_imported({module: adopt})
+            when_imported({module: apply})
         elif name in settings:
-            adopt()
+            apply()
     if settings["logging"]:
         from map_reduce.pickling.log_settings import set_logging
 
@@ -186,9 +187,9 @@ def apply_remaining_settings(settings: Mapping[str, Any]) -> None:
 
 
 def _apply_setting(name: str, wanted: Any, _: object = None) -> None:
-    _, current, _, change = _SETTINGS[name]
-    if current() != wanted:
-        change(wanted)
+    _, getter, _, setter = _SETTINGS[name]
+    if getter() != wanted:
+        setter(wanted)
 
 
 @contextlib.contextmanager
@@ -202,9 +203,15 @@ def preserve_randomness(*, has_run_user_code: bool = False) -> Iterator[None]:
         yield
     finally:
         if (random := sys.modules.get("random")) is not None:
-            random.seed() if state is None else random.setstate(state)
+            if state is None:
+                random.seed()
+            else:
+                random.setstate(state)
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
-            numpy_random.seed() if numpy_state is None else numpy_random.set_state(numpy_state)
+            if numpy_state is None:
+                numpy_random.seed()
+            else:
+                numpy_random.set_state(numpy_state)
 
 
 def _get_decimal() -> tuple[Any, ...] | None:
@@ -324,9 +331,9 @@ def _get_matplotlib(dumps: Callable[[Any], bytes] = _pickle_alone) -> dict[str, 
     from map_reduce.pickling.option_values import encode_options
 
     names = matplotlib.rcParams.keys() - {"backend", "backend_fallback"}
-    usual = matplotlib.rcParamsDefault
-    now = matplotlib.rcParams
-    changed = {name: value for name in names if (value := now[name]) != usual.get(name)}
+    defaults = matplotlib.rcParamsDefault
+    current = matplotlib.rcParams
+    changed = {name: value for name in names if (value := current[name]) != defaults.get(name)}
     # Send the colormap itself, because its name might be registered by another package, such as
     # seaborn.
     if _COLORMAP in changed:
@@ -393,11 +400,12 @@ def _get_warnings() -> tuple[tuple[Any, ...], ...]:
 def set_warnings(filters: tuple[tuple[Any, ...], ...]) -> None:
     """Replace the warning filters, omitting those whose category has not been imported."""
     warnings.resetwarnings()
-    for action, message, where, name, module, line in reversed(filters):
-        if where != "builtins" and where not in sys.modules:
-            continue  # no module with these warnings was imported
-        category = getattr(importlib.import_module(where), name, None)
-        if category is None:  # the script's own
+    for action, message, category_module, name, module, line in reversed(filters):
+        if category_module != "builtins" and category_module not in sys.modules:
+            continue
+        category = getattr(importlib.import_module(category_module), name, None)
+        # A category that the script itself defines might not exist in this process.
+        if category is None:
             continue
         if message or module:
             warnings.filterwarnings(action, message, category, module, line)

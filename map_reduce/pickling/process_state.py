@@ -236,11 +236,11 @@ class ProcessState:
         if name in self.files:
             return self.files[name]
         path: Sequence[str] | None = None
-        so_far = ""
+        prefix = ""
         spec = None
         for part in name.split("."):
-            so_far = f"{so_far}.{part}" if so_far else part
-            spec = importlib.machinery.PathFinder.find_spec(so_far, path)
+            prefix = f"{prefix}.{part}" if prefix else part
+            spec = importlib.machinery.PathFinder.find_spec(prefix, path)
             if spec is None:
                 return None
             path = spec.submodule_search_locations

@@ -59,9 +59,9 @@ _DATABASES_WITHOUT_FOLDER = (":memory:", "file::memory:", "file:/")
 def watch_relative_paths() -> None:
     """Permanently wrap this process's file functions, so that relative paths cause a warning."""
     watched = [_Watched(getattr(os, name), names) for name, names in _PATH_PARAMETERS.items()]
-    for ability in ("fd", "dir_fd", "follow_symlinks", "effective_ids"):
-        able = getattr(os, f"supports_{ability}")
-        able.update([wrapper for wrapper in watched if wrapper.__wrapped__ in able])
+    for feature in ("fd", "dir_fd", "follow_symlinks", "effective_ids"):
+        supported = getattr(os, f"supports_{feature}")
+        supported.update([wrapper for wrapper in watched if wrapper.__wrapped__ in supported])
     _install([*watched, _Watched(open, ("file",))], _OWNERS)
     when_imported({"sqlite3": _watch_sqlite})
 
@@ -110,8 +110,8 @@ class _Watched:
 
     def _find_path(self, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> str:
         """Return the first argument that is relative to the working folder, or ""."""
-        for place, name in enumerate(self._parameters):
-            given = arguments[place] if place < len(arguments) else keywords.get(name)
+        for index, name in enumerate(self._parameters):
+            given = arguments[index] if index < len(arguments) else keywords.get(name)
             path = as_relative_path(os.curdir if given is None else given)
             if path and name and keywords.get(f"{name}_dir_fd", keywords.get("dir_fd")) is None:
                 return path

@@ -91,10 +91,10 @@ class Restorer:
         os.environ.update(variables)
         for form, value, entries in saved:
             # Keep imported values that the script could not send, such as connections.
-            made = dict(state.get_entries(form, value))
-            for place, (key, former) in enumerate(entries):
+            imported = dict(state.get_entries(form, value))
+            for index, (key, former) in enumerate(entries):
                 if type(former) is unsent.UnsentValue:
-                    entries[place] = key, made.get(key, former)
+                    entries[index] = key, imported.get(key, former)
             _update(form, value, entries)
 
     def _pair_modules(self, names: Collection[str]) -> list[int]:
@@ -299,9 +299,9 @@ class Restorer:
         return state.COMPOSITIONS[kind][1](*parts)
 
     def _make_empty(self, node: ObjectNode) -> Any:
-        _, variant, kind_part, _, refusal = node.detail
-        if refusal:
-            return unsent.UnsentValue(node.name, refusal)
+        _, variant, kind_part, _, unsent_reason = node.detail
+        if unsent_reason:
+            return unsent.UnsentValue(node.name, unsent_reason)
         if node.token is not None and (known := markers.find(node.token)) is not None:
             return known
         kind = self._get_value(kind_part)
@@ -337,14 +337,14 @@ class Restorer:
         file = state.PieceFile(0, piece.size)
         references = state.ReferenceTracker(self._known)
         writer: pickle.Pickler
-        left_out: list[memoryview] = []
+        out_of_band: list[memoryview] = []
         if isinstance(piece, ArrayPiece):
             if piece.replaces_import:
                 return False
             from map_reduce.pickling import arrays
 
             writer = arrays.ArrayPickler(file)
-            left_out = writer.buffers
+            out_of_band = writer.buffers
         else:
             from map_reduce.pickling import pickler
 
@@ -357,7 +357,7 @@ class Restorer:
             raise
         except Exception:  # noqa: BLE001  the pickle is too large, or a user's __reduce__ failed
             return False
-        file.add_buffers(left_out)
+        file.add_buffers(out_of_band)
         if file.hash.digest() != piece.digest:
             return False
         self._keep(number, dict(enumerate(references.contained.values())))
@@ -495,8 +495,8 @@ def _delete(form: int, target: Any, key: Any, value: Any) -> None:
     if form == state.CELL:
         del target.cell_contents
     elif form == state.CLASS:
-        is_by_python = key.startswith("__") and type(value) is not types.FunctionType
-        if not is_by_python and not ownership.managing_packages(target):
+        is_implicit = key.startswith("__") and type(value) is not types.FunctionType
+        if not is_implicit and not ownership.managing_packages(target):
             type.__delattr__(target, key)
     elif form == state.MODULE:
         # Keep the attributes that the import system has added for submodules.

@@ -106,14 +106,14 @@ def are_plain(data: bytes) -> bool:
 
     Each such pickle is a single frame, and does not memoize its first list as pickle would.
     """
-    at = 0
-    while data.startswith(_FRAME_HEADER, at) and data.startswith(
-        _PLAIN_PREFIXES, at + _BODY_OFFSET
-    ):
-        at += _BODY_OFFSET + int.from_bytes(
-            data[at + len(_FRAME_HEADER) : at + _BODY_OFFSET], "little"
-        )
-    return at == len(data)
+    offset = 0
+    while data.startswith(_FRAME_HEADER, offset):
+        body_start = offset + _BODY_OFFSET
+        if not data.startswith(_PLAIN_PREFIXES, body_start):
+            break
+        body_length = int.from_bytes(data[offset + len(_FRAME_HEADER) : body_start], "little")
+        offset = body_start + body_length
+    return offset == len(data)
 
 
 def load_result_dict(

@@ -58,7 +58,8 @@ def find_log_file(handler: logging.Handler) -> str:
         return "" if handler.baseFilename == os.path.abspath(os.devnull) else handler.baseFilename
     if type(handler) is logging.StreamHandler:
         with contextlib.suppress(AttributeError, OSError, TypeError, ValueError):
-            path, status = os.path.abspath(handler.stream.name), os.fstat(handler.stream.fileno())
+            path = os.path.abspath(handler.stream.name)
+            status = os.fstat(handler.stream.fileno())
             if stat.S_ISREG(status.st_mode) and os.path.samestat(status, os.stat(path)):
                 return os.fsdecode(path)
     return ""

@@ -79,10 +79,9 @@ def find_reducer(kind: Any) -> Callable[[Any], Any] | None:
     if kind.__module__ == "ctypes" and kind.__name__ in ("CDLL", "PyDLL", "_FuncPtr"):
         from map_reduce.pickling import ctypes_objects
 
-        is_library = kind.__name__ != "_FuncPtr"
-        return (
-            ctypes_objects.reduce_library if is_library else ctypes_objects.reduce_foreign_function
-        )
+        if kind.__name__ == "_FuncPtr":
+            return ctypes_objects.reduce_foreign_function
+        return ctypes_objects.reduce_library
     if kind.__module__ == "multiprocessing.connection" and kind.__name__ == "Connection":
         from map_reduce.pickling.shared_objects import reduce_connection
 
@@ -281,9 +280,9 @@ def _reduce_member(value: Any) -> Any:
 
 def _reduce_wrapper(value: Any) -> Any:
     """Reduce a function that is decorated with wrapt."""
-    place = locate(value, value.__qualname__)
-    if place is not None and not is_user_module(place[0]):
-        return place[1]
+    location = locate(value, value.__qualname__)
+    if location is not None and not is_user_module(location[0]):
+        return location[1]
     kind = next(base for base in type(value).__mro__ if base.__name__ == "FunctionWrapper")
     return kind, (value.__wrapped__, value._self_wrapper, value._self_enabled)
 

@@ -165,13 +165,13 @@ COMPOSITIONS: Mapping[type, tuple[Callable[[Any], Sequence[Any]], Callable[..., 
 
 def installed_globals() -> dict[int, tuple[str, str]]:
     """Return the (module, name) of each data object in installed modules' globals, by ``id``."""
-    code = {*ATOMS, types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType, tuple}
+    ignored = {*ATOMS, types.FunctionType, types.BuiltinFunctionType, type, types.ModuleType, tuple}
     return {
         id(value): (module_name, name)
         for module_name, module in reversed(sys.modules.copy().items())
         if type(module) is types.ModuleType and not ownership.is_user_module(module)
         for name, value in [*vars(module).items()]
-        if type(value) not in code
+        if type(value) not in ignored
     }
 
 
@@ -242,7 +242,8 @@ class ReferenceTracker:
         if (reference := self._known.get(id(value))) is not None:
             self.used.add(reference)
             return reference if type(reference) is int else "{}.{}".format(*reference)
-        if locate(value) is None if kind is types.FunctionType else _is_mutable(kind):
+        is_tracked = locate(value) is None if kind is types.FunctionType else _is_mutable(kind)
+        if is_tracked:
             self.contained[id(value)] = value
         return None
 

@@ -72,8 +72,8 @@ def _identifying_details(value: Any) -> tuple[Any, ...]:
         return value.__qualname__, inspect.getgeneratorstate(value), plain
     if issubclass(kind, io.IOBase):
         name = value.name if isinstance(value.name, str) else ""
-        is_only_read = not value.closed and not value.writable()
-        return name, value.mode, value.tell() if is_only_read else 0
+        is_read_only = not value.closed and not value.writable()
+        return name, value.mode, value.tell() if is_read_only else 0
     if kind.__module__ == "_hashlib":
         return (value.hexdigest(),)
     if "sqlite3" in sys.modules and issubclass(kind, sys.modules["sqlite3"].Connection):
