@@ -1,4 +1,4 @@
-"""Digests the files that ``Cache(files=…)`` names, by their contents."""
+"""Digests the contents of the files that are listed in ``Cache(files=…)``."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ _CHUNK_BYTES = 1 << 20
 
 
 def digest_files(declared: Any) -> dict[str, bytes]:
-    """Return a part for each file, folder or pattern. Only names below it count, so it can move.
+    """Return a fingerprint part for each declared file, folder or glob pattern.
+
+    Only relative paths are digested, so moving the files together does not change the digest.
 
     Raises:
-        ConfigError: one is missing, or cannot be read.
+        ConfigError: a path is missing or cannot be read.
     """
     parts: dict[str, bytes] = {}
     for given in declared:
@@ -38,15 +40,17 @@ def digest_files(declared: Any) -> dict[str, bytes]:
             raise ConfigError(f"Cache(files=…): {given!r} cannot be read: {error}") from error
         kind = "folder" if os.path.isdir(path) else "file"
         name = f"the {kind} {os.path.basename(os.path.normpath(path))}"
-        parts[name] = digest_literal((parts.get(name), contents))  # names can be equal
+        # Two paths can have the same base name, so include any existing digest for that name.
+        parts[name] = digest_literal((parts.get(name), contents))
     return parts
 
 
 def iter_files(path: str, above: frozenset[str] = frozenset()) -> Iterator[str]:
-    """Yield a file, or the files below a folder in the order of their names."""
+    """Yield ``path`` if it is a file, or else all files below it, sorted by name."""
     if not os.path.isdir(path):
         yield path
-    elif (real := os.path.realpath(path)) not in above:  # links can make a circle
+    elif (real := os.path.realpath(path)) not in above:
+        # ``above`` has the ancestor folders, to guard against symlink cycles.
         for name in sorted(os.listdir(path)):
             inner = os.path.join(path, name)
             if name != "__pycache__" and (os.path.isfile(inner) or os.path.isdir(inner)):
@@ -55,7 +59,8 @@ def iter_files(path: str, above: frozenset[str] = frozenset()) -> Iterator[str]:
 
 def digest_file(path: str) -> bytes:
     """Return the digest of a file's contents. Raises OSError if it cannot be read."""
-    if not os.path.isfile(path):  # reading a pipe could wait for ever
+    # Reading from a pipe could block forever.
+    if not os.path.isfile(path):
         raise OSError(f"{path} is not a regular file")
     with open(path, "rb") as file:
         return digest_chunks(iter(lambda: file.read(_CHUNK_BYTES), b""))

@@ -1,4 +1,4 @@
-"""Puts fingerprints together from their parts, and tells people how two of them differ."""
+"""Assembles fingerprints from their parts, and explains to users how two fingerprints differ."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ from map_reduce.readers.frames import DataFrameRows
 from map_reduce.util.environment import Secrets, known_secrets
 
 WORK_VERSION = "0.2.0.dev0"
-"""Stands for this library's code in the keys of the cache. It does not follow the releases.
+"""The version that represents this library's code in cache keys. It is independent of releases.
 
-Change it only if the same functions give other outputs for the same input, and say so in the
-changelog: all users lose what they have cached without a ``Cache(version=…)``, paid calls too.
-The present value is the one that 0.3.0 has stored.
+Change it only if the same functions produce different output for the same input, and mention that
+in the changelog. All users then lose everything that they have cached without a
+``Cache(version=…)``, including the results of paid calls. The current value is the one that release
+0.3.0 stored.
 """
 
 NAMED_PARTS_MAX = 3
@@ -41,15 +42,20 @@ ITEMS_PART = "the items"
 _VALUES_PART = "the declared values"
 
 _GENERAL_PARTS = (MODULE_PART, ROLE_PART, SHARING_PART)
-"""How the names of parts begin that often change only because a more specific part has."""
+"""Name prefixes of the parts that often change only because a more specific part has changed."""
 
 
 class Fingerprint(NamedTuple):
-    """A digest, the digests of its parts by names for people, and the tokens by which this run's
-    pickles refer to the classes and markers in it. ``ignored`` has the parts that a version stands
-    for, as far as they can be compared. With a version, it has a ``name``, and ``is_taken_over``
-    says whether the user has replaced the digest by that of another name. ``released`` has its
-    digests in the releases 0.5.0 and 0.4.0, if one of them differs from ``digest``."""
+    """A digest of code or data, together with the parts from which it was computed.
+
+    Attributes:
+        parts: the digest of each part, by a human-readable name.
+        tokens: the tokens by which this run's pickles refer to the digested classes and markers.
+        ignored: the comparable parts that an explicit cache version replaces.
+        name: identifies the functions if they have an explicit cache version.
+        is_taken_over: whether the user has replaced ``digest`` with the digest of another name.
+        released: the digests in releases 0.5.0 and 0.4.0, if either differs from ``digest``.
+    """
 
     digest: bytes
     parts: Mapping[str, bytes]
@@ -61,29 +67,31 @@ class Fingerprint(NamedTuple):
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """Its digest today, and in 0.6.0, 0.5.0 and 0.4.0."""
+        """The digest in the current release, followed by those in 0.6.0, 0.5.0 and 0.4.0."""
         return self.digest, self.digest, *(self.released or (self.digest, self.digest))
 
 
 def fingerprint_code(
     functions: Mapping[str, Any], cache: Cache, *, is_of_step: bool = False, is_inline: bool = False
 ) -> Fingerprint:
-    """Return the fingerprint of all that decides the output of these functions, given by role.
+    """Return a fingerprint of everything that determines the output of ``functions``.
 
     Args:
-        is_of_step: whether the version is that of one step. It then also stands for the declared
-            files and values, and holds only in this project.
-        is_inline: whether the functions run in the script itself.
+        functions: the functions by role, such as "map".
+        is_of_step: whether the cache version belongs to a single step. If so, it also replaces the
+            declared files and values, and is valid only in this project.
+        is_inline: whether the functions run in the script's own process.
 
     Raises:
-        ConfigError: a file that ``cache`` names is missing or cannot be read.
+        ConfigError: a file that is listed in ``cache`` is missing or cannot be read.
     """
     parts = {"the version of Python": digest_literal(PYTHON)}
     dependencies = declared_files.digest_files(cache.files) | _digest_values(cache.values)
     if not is_of_step:
         parts |= dependencies
     walk = Walk()
-    code = _digest_code(walk, functions, is_inline)  # also with a version, for the tokens
+    # Walk the code even if there is an explicit version, in order to collect the tokens.
+    code = _digest_code(walk, functions, is_inline)
     if cache.version is None:
         parts |= code | {"the version of map-reduce": digest_literal(WORK_VERSION)}
         return Fingerprint(combine_parts(parts), parts, walk.list_tokens())
@@ -96,7 +104,7 @@ def fingerprint_code(
         parts[FOLDER_PART] = digest_literal(folder)
 
     def describe(code: dict[str, bytes], secrets: Secrets) -> tuple[dict[str, bytes], ...]:
-        """Return the parts that count, and those that the version stands for."""
+        """Return the parts that enter the digest, and the parts that the version replaces."""
         names = NameWalk(with_paths=is_of_step, secrets=secrets)
         names.add_roles(functions)
         code = code | dependencies if is_of_step else code
@@ -131,10 +139,10 @@ def _digest_values(values: Any) -> dict[str, bytes]:
 
 
 def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Fingerprint:
-    """Return the fingerprint of a chunk of input.
+    """Return the fingerprint of a chunk of input items.
 
     Args:
-        with_code: whether the code of the classes in it counts, and the versions of their packages.
+        with_code: whether to include the code of the items' classes, and their package versions.
     """
     walk = (Walk if with_code else ContentWalk)(is_input=True)
     walk.add_part(ITEMS_PART, items if isinstance(items, DataFrameRows) else list(items))
@@ -143,11 +151,11 @@ def fingerprint_items(items: Sequence[Any], *, with_code: bool = True) -> Finger
 
 
 def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> str:
-    """Return which parts differ, as in "`rules.name` has changed"; "" if none does."""
+    """Describe how two fingerprints differ, as in "`rules.name` has changed", or return ""."""
     edited = [name for name in now if name in before and before[name] != now[name]]
     if unknown := [name for name in now if UNKNOWN_PART in name and before.get(name) != now[name]]:
         return _enumerate(unknown)
-    # Parts mostly come and go because the code that uses them was edited.
+    # Parts are usually added or removed as a side effect of editing the code that uses them.
     others = [name for name in {**now, **before} if (name in now) != (name in before)]
     specific = [name for name in edited if not name.startswith(_GENERAL_PARTS)]
     if "the version" in others:
@@ -158,7 +166,7 @@ def describe_change(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> st
 
 
 def describe_unknown(parts: Mapping[str, bytes]) -> str:
-    """Return which parts differ in every run, and why; "" if none does."""
+    """Describe the fingerprint parts that differ in every run, and why. Return "" if none do."""
     unknown = [name for name in parts if UNKNOWN_PART in name]
     return _enumerate(unknown) if unknown else ""
 
@@ -171,11 +179,11 @@ def _enumerate(names: Sequence[str]) -> str:
 
 
 def complete_parts(walk: Walk) -> dict[str, bytes]:
-    """Return the parts of a walk, with those of the modules, packages and variables it has met."""
+    """Finish a walk, and return its parts plus those for modules, packages and the environment."""
     modules = digest_modules(walk)
     return walk.finish() | modules | digest_packages(walk.packages) | process.digest_variables(walk)
 
 
 def combine_parts(parts: Mapping[str, bytes]) -> bytes:
-    """Return the digest of a fingerprint that has these parts."""
+    """Combine the digests of a fingerprint's parts into a single digest."""
     return digest_literal(sorted(parts.items()))

@@ -1,8 +1,8 @@
-"""Digests items with classes that a package makes as it runs, such as the rows of ``itertuples()``.
+"""Digests items whose classes a package generates at run time, such as ``itertuples()`` rows.
 
-Such a class is pickled by value, so a worker can have it without its package. The version of the
-package is part of the usual digest only if that worker happens to have imported it. So answers can
-be stored under either digest.
+Such a class is pickled by value, so a worker can use it without importing its package. The normal
+digest includes the package's version only if the worker happens to have imported the package. So
+call results can be cached under either of two digests.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from map_reduce.fingerprints.walk import Walk
 
 
 class GeneratedClassDigester(ItemDigester):
-    """Gives the digests of a worker that has imported these packages, or of one that has not."""
+    """Digests items as a worker would with, or without, the class-generating packages imported."""
 
     def __init__(self, *, has_imported: bool) -> None:
         super().__init__(with_code=True)

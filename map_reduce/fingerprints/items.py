@@ -1,8 +1,8 @@
-"""Digests single items, by which the cache finds the answers of their calls.
+"""Digests individual items. The cache uses these digests to look up call results.
 
-The fingerprint of an item has one part for its contents. Its other parts stand for the classes,
-modules and packages that it refers to, and take nearly all of the time. They are computed for the
-first item that refers to these definitions, and are remembered for the rest of the run.
+An item's fingerprint has one part for its contents. The other parts cover the classes, modules and
+packages that it refers to, and account for nearly all of the cost. They are computed for the first
+item that refers to these definitions, and memoized for the rest of the run.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from map_reduce.fingerprints.walk import UNKNOWN_PART, UNNAMED_MARKER_PART, Cont
 from map_reduce.pickling import markers
 
 REMEMBERED_OBJECTS_MAX = 100_000
-"""A digester forgets all parts once it keeps this many objects alive for them."""
+"""Maximum number of objects that an item digester keeps alive before it clears its memo."""
 
 
 class _OtherParts(NamedTuple):
-    """The text that ``combine_parts`` digests, before and after the digest of the contents."""
+    """The precomputed text that ``combine_parts`` hashes around the digest of an item's
+    contents."""
 
     before: str
     after: str
@@ -47,19 +48,21 @@ _NO_OTHER_PARTS = _OtherParts.of({})
 
 
 def digest_builtin_item(values: Sequence[Any]) -> bytes | None:
-    """Return the digest of values that consist of built-in data, which is the same for their copies
-    in any process; None for other values."""
+    """Return the digest of values that consist only of built-in data, or None for other values.
+
+    Copies of the values have the same digest in every process.
+    """
     contents = digest_builtin(list(values))
     return contents and _NO_OTHER_PARTS.digest(digest_short(b"part:" + contents))
 
 
 class Remembered(NamedTuple):
-    """The other parts of items that refer to the same definitions.
+    """The memoized code parts that are shared by items that refer to the same definitions.
 
     Attributes:
-        reached: the objects that these parts have looked at, by ``id``.
-        variants: by those of the objects that the item has too, such as a member of an enumeration.
-            A walk looks into an object only once, so they affect the other parts.
+        reached: the objects that were visited while computing these parts, by ``id``.
+        variants: the parts, keyed by the visited objects that the item also contains, such as an
+            enum member. A walk visits each object only once, so these objects affect the parts.
     """
 
     reached: dict[int, Any]
@@ -67,16 +70,17 @@ class Remembered(NamedTuple):
 
 
 class ItemDigester:
-    """Gives the digests of :func:`fingerprint_items` for the many items of one run.
+    """Computes the same digests as :func:`fingerprint_items`, memoizing work across a run's items.
 
     Args:
-        with_code: whether the code of the classes in an item counts.
-        with_all_tokens: whether to list the tokens that only the code of these classes refers to,
-            even if that code does not count. An answer can contain such objects.
+        with_code: whether to include the code of the items' classes.
+        with_all_tokens: whether to collect the tokens that only the code of these classes refers
+            to, even if ``with_code`` is false. A call result can contain such objects.
 
     Attributes:
-        tokens: those of the classes, markers and modules in all items so far.
-        has_generated_classes: whether any of these items has one (``generated_classes.py``).
+        tokens: the tokens of the classes, markers and modules in all items digested so far.
+        has_generated_classes: whether any of these items uses a class that was generated at run
+            time (``generated_classes.py``).
     """
 
     def __init__(self, *, with_code: bool, with_all_tokens: bool = False) -> None:
@@ -90,7 +94,7 @@ class ItemDigester:
         self._lookups: Walk | None = None
 
     def digest(self, values: Sequence[Any]) -> bytes:
-        """Return the digest of an item and of the other values that decide its answer."""
+        """Return the digest of an item and of the other values that determine its call result."""
         values = list(values)
         if (digest := digest_builtin_item(values)) is not None:
             return digest
@@ -106,8 +110,10 @@ class ItemDigester:
         return self._digest_completely(values)
 
     def digest_unregistered(self, values: Sequence[Any], known: Container[str]) -> bytes | None:
-        """Return the digest that values from :meth:`digest` would have if their unnamed markers
-        were ordinary instances. None if they have none, or one whose token is ``known``."""
+        """Return what :meth:`digest` would if the unnamed markers were ordinary instances.
+
+        Returns None if the values have no unnamed markers, or have one whose token is in ``known``.
+        """
         if not self._has_unnamed_markers:
             return None
         walk = self._make_walk()

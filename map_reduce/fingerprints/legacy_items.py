@@ -1,9 +1,9 @@
-"""Digests items in the form in which workers of the releases up to 0.5.0 have passed them on.
+"""Digests items in the form in which workers forwarded them in releases up to 0.5.0.
 
-A worker replaces a class whose module did not come with the job by the script's definition
-(``pickling/rebuild.py``). These releases sent such a class to the next worker with only the names
-of its methods. That worker imported the methods, or did not import the module at all if there were
-none. So answers can be stored under the digest of that form.
+If a class's module was not sent with the job, a worker replaces the class with the script's
+definition (``pickling/rebuild.py``). The old releases sent such a class to the next worker with
+only the names of its methods. That worker imported the methods, or did not import the module at all
+if the class had none. So call results might be cached under the digest of that form.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from map_reduce.pickling.process_state import PROCESS
 
 
 class PassedOnDigester(ItemDigester):
-    """Gives the digests of that form, with the code of the classes."""
+    """Digests items, including their classes' code, as releases up to 0.5.0 forwarded them."""
 
     def __init__(self) -> None:
         super().__init__(with_code=True)
@@ -29,7 +29,7 @@ class PassedOnDigester(ItemDigester):
 
 
 class _PassedOnWalk(Walk):
-    """Sees the imported methods and globals in place of those that have replaced them."""
+    """A walk that digests the imported methods and globals instead of their replacements."""
 
     def __init__(self) -> None:
         super().__init__(is_input=True)
@@ -56,8 +56,11 @@ class _PassedOnWalk(Walk):
 
 @functools.lru_cache(maxsize=1024)
 def _find_imported_method(function: types.FunctionType) -> types.FunctionType | None:
-    """Return the method that a function has replaced. Return None if the script has changed what
-    it uses, because the answers of the imported method are then wrong."""
+    """Return the imported method that ``function`` has replaced, or None.
+
+    The result is also None if the script has changed anything that the method uses, because the
+    imported method's cached results would then be wrong.
+    """
     if (place := locate(function)) is None:
         return None
     owner, _, name = place[1].rpartition(".")
@@ -70,7 +73,8 @@ def _find_imported_method(function: types.FunctionType) -> types.FunctionType | 
 
 
 def _has_same_state(function: types.FunctionType, method: types.FunctionType) -> bool:
-    """Whether the method reaches all definitions and global values that the function does."""
+    """Return whether ``method`` uses all the definitions and global values that ``function``
+    does."""
     own = Walk()
     imported = Walk()
     own.add_part("", function)

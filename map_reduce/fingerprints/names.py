@@ -1,8 +1,8 @@
-"""Describes the name of functions whose code a version stands for.
+"""Identifies functions by name when an explicit cache version replaces the digest of their code.
 
-A name has the functions' own names, their place, and the values that are bound to them: the
-arguments of a ``partial``, the variables of a closure, the attributes of an object. Names that
-differ only in their places and values are a *family*.
+A *name* consists of the functions' qualified names, their location, and the values bound to them:
+the arguments of a ``partial``, the variables of a closure, or the attributes of an object. Names
+that differ only in their locations and values form a *family*.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from map_reduce.util.environment import known_secrets
 FOLDER_PART = "the project's folder"
 
 WRAPPERS_MAX = 8
-"""The maximum number of this library's wrappers to unwrap in search of the user's function."""
+"""Maximum number of this library's wrappers to unwrap when searching for the user's function."""
 
 
 class Name(NamedTuple):
-    """The name of some functions, and their version.
+    """The identity of a group of functions that have an explicit cache version.
 
     Attributes:
-        exact: the digest of their fingerprint, in which the values of secrets count.
-        digest: the same without those values.
-        title: the functions' own names, for people.
-        places: the folder and the files that belong to the name, by descriptions for people.
-        values: the bound values, by descriptions for people.
-        code: the parts that the version stands for, without the values of secrets.
+        exact: the digest of the functions' fingerprint, including the values of secrets.
+        digest: the same digest without the values of secrets.
+        title: the functions' qualified names, for display.
+        places: the functions' project folder and files, by human-readable label.
+        values: the values bound to the functions, by human-readable label.
+        code: the fingerprint parts that the version replaces, without the values of secrets.
     """
 
     exact: bytes
@@ -59,12 +59,12 @@ def name_functions(
     code: Mapping[str, bytes],
     folder: str | None,
 ) -> Name | None:
-    """Return the name; None for functions that any project can have, such as ``len``.
+    """Return the :class:`Name` of ``functions``, or None if all are generic ones such as ``len``.
 
     Args:
-        digests: the name's ``exact`` and ``digest``.
-        common: a digest of all else that the members of its family have in common.
-        folder: that of the project, if it is a part of the name.
+        digests: the name's ``exact`` and ``digest`` fields.
+        common: a digest of everything else that the members of the name's family share.
+        folder: the project folder, if it is part of the name.
     """
     places = {} if folder is None else {FOLDER_PART: folder}
     values: dict[str, Any] = {}
@@ -80,7 +80,8 @@ def name_functions(
         family.append(digest_literal((role, _list_seeds(functions[role]))))
         titles.append(f"`{title}`")
         values |= {f"{label} of `{title}`": value for label, value in bound.items()}
-        if title.endswith("<lambda>"):  # its code is all that it has of a name
+        # Lambdas have no name, so identify them by their bytecode.
+        if title.endswith("<lambda>"):
             family.append(_digest_value(getattr(definition, "__code__", None)))
         file = getattr(sys.modules.get(module), "__file__", None)
         if file and folder is not None:
@@ -101,7 +102,7 @@ def _digest_value(value: Any) -> bytes:
 
 
 def _find_users_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any]]:
-    """Return what :func:`_take_apart` does, but look into the wrappers of this library."""
+    """Like :func:`_take_apart`, but unwrap this library's wrappers to find the user's function."""
     definition, values = _take_apart(value)
     if _is_of_library(definition) and depth < WRAPPERS_MAX:
         for inner in filter(callable, values.values()):
@@ -112,7 +113,7 @@ def _find_users_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any
 
 
 def _list_seeds(value: Any) -> list[int]:
-    """Return the seeds in a wrapper of this library. With another seed, answers are not right."""
+    """Return the seeds in one of this library's wrappers. Cached results depend on the seed."""
     definition, values = _take_apart(value)
     own = (one for one in values.values() if _is_of_library(type(one)))
     return [one.seed for one in own if hasattr(one, "seed")] if _is_of_library(definition) else []
@@ -123,7 +124,7 @@ def _is_of_library(definition: Any) -> bool:
 
 
 def _take_apart(value: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the function or class that gives a callable its name, and the values bound to it."""
+    """Split a callable into its underlying function or class, and the values bound to it."""
     kind: Any = type(value)
     if issubclass(kind, functools.partial):
         definition, values = _take_apart(value.func)

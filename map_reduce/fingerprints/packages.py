@@ -1,4 +1,4 @@
-"""Finds and digests the versions of installed packages, and of the packages that these require."""
+"""Finds and digests the versions of installed packages and of their dependencies."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ _NOT_PACKAGES = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, ""}
 
 
 class _Distribution(NamedTuple):
-    """What an installer has recorded of a package."""
+    """The metadata of an installed distribution."""
 
     version: str
     requires: tuple[str, ...]
     is_released: bool
-    """Otherwise it is from a folder or a repository, and can change without its version."""
+    """False if installed from a folder or repository, so it can change without a new version."""
 
 
 def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:
-    """Return a part for each installed package to which these modules belong."""
+    """Return a fingerprint part for each installed package that contains any of ``modules``."""
     parts = {}
     for top in sorted({name.partition(".")[0] for name in modules} - _NOT_PACKAGES):
         if not is_user_module(sys.modules.get(top)) and (paths := find_paths(top)):
@@ -43,8 +43,10 @@ def digest_packages(modules: Iterable[str]) -> dict[str, bytes]:
 
 
 def find_versions(modules: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Return those of the top-level modules that this process could import. Each has the versions
-    of the projects that have installed it, and of those that these require."""
+    """Return the distribution versions behind each of the importable top-level ``modules``.
+
+    Each module maps to the versions of the distributions that provide it, and their dependencies.
+    """
     found = {}
     for top in modules:
         if top.isidentifier() and (paths := find_paths(top)):
@@ -53,7 +55,7 @@ def find_versions(modules: Iterable[str]) -> dict[str, dict[str, str]]:
 
 
 def list_distributions() -> dict[str, str]:
-    """Return the versions of all projects on the import path; of two, that which is found first."""
+    """Return the version of each distribution on the import path. The first occurrence wins."""
     versions = {}
     for folder in filter(os.path.isdir, reversed(import_path())):
         if os.access(folder, os.R_OK):
@@ -86,10 +88,13 @@ def _describe(path: str) -> object:
 
 
 def _read_versions(path: str) -> tuple[dict[str, str], bool]:
-    """Return the versions of the projects that a package consists of and requires, and whether the
-    package changes only with these."""
+    """Return the versions of a package's distributions and their dependencies, and a flag.
+
+    The flag is true if the package's contents cannot change unless these versions change.
+    """
     folder, name = os.path.split(path)
-    stamp = os.stat(folder or ".").st_mtime_ns  # installing a package changes it
+    # Installing a package changes the folder's mtime, which invalidates the cached lookups.
+    stamp = os.stat(folder or ".").st_mtime_ns
     records = _list_records(folder, stamp)
     owners = _find_owners(folder, name, stamp)
     versions: dict[str, str] = {}
@@ -105,14 +110,14 @@ def _read_versions(path: str) -> tuple[dict[str, str], bool]:
 
 @functools.lru_cache(maxsize=64)
 def _list_records(folder: str, stamp: int) -> dict[str, str]:
-    """Return the ``.dist-info`` folders in a folder, by the names of their projects."""
+    """Return the ``.dist-info`` folders in ``folder``, by normalised distribution name."""
     names = sorted(name for name in os.listdir(folder or ".") if name.endswith(".dist-info"))
     return {_normalise(name.partition("-")[0]): os.path.join(folder, name) for name in names}
 
 
 @functools.lru_cache(maxsize=1024)
 def _find_owners(folder: str, name: str, stamp: int) -> tuple[str, ...]:
-    """Return the projects that have installed this file, or files in this folder."""
+    """Return the distributions that installed the file or folder ``name`` in ``folder``."""
     records = _list_records(folder, stamp)
     if (project := _normalise(name.removesuffix(".py"))) in records:
         return (project,)
@@ -126,7 +131,8 @@ def _find_owners(folder: str, name: str, stamp: int) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=1024)
 def _read_distribution(record: str, stamp: int) -> _Distribution:
-    """Read the headers that are needed. Importing ``importlib.metadata`` takes much longer."""
+    """Parse a distribution's metadata directly, because ``importlib.metadata`` is slow to
+    import."""
     version = ""
     requires = []
     for line in _iter_lines(record, "METADATA"):

@@ -1,7 +1,7 @@
-"""Digests built-in data at the speed of pickle.
+"""Digests built-in data as fast as pickle can serialize it.
 
-Without its memo, pickle writes equal data as equal bytes, whichever objects are shared. Sets are
-the exception, because their order differs between processes.
+With its memo disabled, pickle writes equal data as equal bytes, regardless of which objects are
+shared. Sets are the exception, because their order differs between processes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from map_reduce.messages.identifiers import DIGEST_BYTES
 
 PICKLE_BYTES_MAX = 16 << 20
-"""Without the memo, an object is written as often as it is referred to. This bounds that work."""
+"""Maximum size of a pickle. Without a memo, shared objects are written once per reference."""
 
 _VALUE_TYPES = frozenset(
     (
@@ -25,11 +25,11 @@ _VALUE_TYPES = frozenset(
 )
 
 _PROTOCOL_WITHOUT_SETS = 3
-"""It writes a set as a call of its class, which ``reducer_override`` gets to see."""
+"""A pickle protocol that has no set opcodes, so that sets reach ``reducer_override``."""
 
 
 class _NotPlain(Exception):
-    """The data has other objects than those of the built-in types, or is too large."""
+    """Raised if data contains objects of non-built-in types, or is too large."""
 
 
 class _PlainPickler(pickle.Pickler):
@@ -53,7 +53,7 @@ def digest_bytes(*pieces: Any) -> bytes:
 
 
 def digest_short(data: bytes) -> bytes:
-    """Return the same as :func:`digest_bytes` for one buffer, with less overhead."""
+    """Like :func:`digest_bytes`, but for a single buffer and with less overhead."""
     return hashlib.sha256(data).digest()[:DIGEST_BYTES]
 
 
@@ -66,18 +66,24 @@ def digest_chunks(pieces: Iterable[Any]) -> bytes:
 
 
 def digest_literal(value: Any) -> bytes:
-    """Return the digest of a little data whose ``repr`` is complete, and equal in all processes."""
+    """Digest a small value by its ``repr``, which must be complete and equal in every process."""
     return digest_short(ascii(value).encode())
 
 
 def digest_plain(value: Any, refuses: Callable[[bytes], object] | None = None) -> bytes | None:
-    """Return the digest of built-in data; None if it has sets, cycles or other objects, if it is
-    large, or if ``refuses`` is true of its pickle."""
+    """Return the digest of built-in data, or None if this fast path does not apply.
+
+    It does not apply if the data is large, if it contains sets, cycles or other objects, or if
+    ``refuses`` returns true for its pickle.
+    """
     try:
         data = _dump(value, _PlainPickleFile(), 4)
-        if pickle.EMPTY_SET in data or pickle.FROZENSET in data:  # or just such a byte of a number
+        # The set opcodes can also occur as bytes inside other values. To be sure, pickle again with
+        # a protocol in which a set raises _NotPlain.
+        if pickle.EMPTY_SET in data or pickle.FROZENSET in data:
             _dump(value, io.BytesIO(), _PROTOCOL_WITHOUT_SETS)
-    except (_NotPlain, ValueError, RecursionError):  # the last two are for cycles
+    except (_NotPlain, ValueError, RecursionError):
+        # Cycles cause ValueError or RecursionError.
         return None
     return None if refuses is not None and refuses(data) else digest_bytes(data)
 

@@ -1,4 +1,4 @@
-"""Digests what workers take over from the script's process, as far as it can change an output."""
+"""Digests the state that workers inherit from the script's process, if it can affect results."""
 
 from __future__ import annotations
 
@@ -37,8 +37,11 @@ _VARIABLE_READERS = frozenset(("environ", "environb", "getenv", "getenvb", "expa
 _ARGUMENT_READERS = frozenset(("argv", "parse_args", "parse_known_args"))
 
 _ASSERTION_USERS = frozenset(("AssertionError", "__debug__"))
-"""The bytecode of the script's functions shows whether their assertions run. These words point to
-others: those of installed packages, and of modules that only workers import."""
+"""Names which indicate that code depends on whether assertions are enabled.
+
+The bytecode of the script's functions already shows whether their assertions run. These names
+reveal other assertions: those in installed packages, and in modules that only workers import.
+"""
 
 _ENCODING_USERS = frozenset(
     (
@@ -50,10 +53,11 @@ _ENCODING_USERS = frozenset(
 
 
 def add_patches(walk: Walk, *, is_inline: bool = False) -> None:
-    """Add what the script has changed in installed packages.
+    """Add the script's monkeypatches of installed packages to a walk.
 
     Args:
-        is_inline: whether the functions run in the script, and so see what workers do not get.
+        is_inline: whether the functions run in the script, where they also see the changes that are
+            not sent to workers.
     """
     patches = dict(monkeypatches.changed_by_script())
     patches.update(monkeypatches.added_frame_methods(walk.words))
@@ -63,14 +67,18 @@ def add_patches(walk: Walk, *, is_inline: bool = False) -> None:
         unsent = command.find_unsent(names, is_inline=is_inline)
         patches.update(unsent if is_inline else {})
     patches.update(_find_django_changes(walk))
-    patches.pop(("socket", "setdefaulttimeout"), None)  # it changes no output
+    # The default socket timeout does not affect results.
+    patches.pop(("socket", "setdefaulttimeout"), None)
     for path in sorted(patches):
         walk.add_patch(path, ("deleted",) if patches[path] is MISSING else patches[path])
 
 
 def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
-    """Return the changed settings that the code names, and the active language and time zone if it
-    uses a part of Django that depends on them."""
+    """Return the changed Django settings that the walked code refers to.
+
+    The active language and time zone are included if the code uses a part of Django that depends on
+    them.
+    """
     if not getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False):
         return {}
     from map_reduce.pickling import django_settings
@@ -83,7 +91,8 @@ def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
         select, (django_settings.find_assigned(), django_settings.find_containers())
     )
     module = django_settings.get_module_name()
-    # Django itself fills DATABASES with defaults, and the contents of a database never count.
+    # Ignore DATABASES: Django itself fills it with defaults, and database contents are never part
+    # of a fingerprint.
     if module and (in_doubt := containers.keys() - changes.keys() - {"DATABASES"}):
         imported = _read_django_containers(module) or {}
         changes |= {
@@ -105,8 +114,11 @@ def _read_django_containers(module: str) -> dict[str, Any] | None:
 
 
 def _is_read_from_copy(setting: str, walk: Walk) -> bool:
-    """Whether only the script names this setting, through its own global for Django's settings.
-    That object is sent by value and is a part of the key already, as it is for stored answers."""
+    """Return whether a setting is read only through the script's own ``settings`` global.
+
+    That object is sent by value, so it is already part of the cache key, including the keys of
+    existing cached results.
+    """
     main = vars(sys.modules["__main__"])
     settings = sys.modules["django.conf"].settings
     copies = {(name, setting) for name, value in [*main.items()] if value is settings}
@@ -119,7 +131,7 @@ def _is_read_from_copy(setting: str, walk: Walk) -> bool:
 
 
 def digest_settings() -> dict[str, bytes]:
-    """Return a part for the time zone, and for each setting that has not its usual value."""
+    """Return fingerprint parts for the time zone, and for each non-default process setting."""
     settings = capture_settings(_digest_option)
     parts = {
         name: ValueDigester().digest(settings[key])
@@ -133,8 +145,11 @@ def digest_settings() -> dict[str, bytes]:
 
 
 def digest_variables(walk: Walk) -> dict[str, bytes]:
-    """Return a part for each environment variable that the code names, if it reads any; and for the
-    command line and the interpreter's flags, if it depends on these."""
+    """Return fingerprint parts for the environment that the walked code depends on.
+
+    If the code reads any environment variables, there is a part for each one that it names. The
+    command line and the interpreter flags are included if the code depends on them.
+    """
     parts = {}
     if not _VARIABLE_READERS.isdisjoint(walk.words):
         texts = " ".join(word for word in walk.words if "$" in word)
@@ -154,7 +169,7 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
 
 
 def _flags_change_encoding() -> bool:
-    """Whether ``open`` has another default encoding than without the interpreter's flags."""
+    """Return whether the interpreter's flags change the default encoding of ``open``."""
     if "utf8" not in sys._xoptions and not sys.flags.ignore_environment:
         return False
     import codecs

@@ -1,8 +1,9 @@
-"""Digests the syntax trees of the user's modules, which workers run when they import them.
+"""Digests the syntax trees of the user's modules, whose code runs when workers import them.
 
-The walk has the functions that a job can call, and the variables that they read. The trees add what
-an import does besides, and the modules that only workers import. A function that no other code
-names is left out, so that an edit to ``reduce`` does not count for a ``map`` in the same module.
+The walk (``walk.py``) covers the functions that a job can call, and the variables that they read.
+The syntax trees add the other effects of an import, and the modules that only workers import. A
+function that no other code refers to is omitted, so that editing ``reduce`` does not invalidate a
+``map`` in the same module.
 """
 
 from __future__ import annotations
@@ -30,19 +31,22 @@ _SCOPES = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 class _Statement(NamedTuple):
-    """A statement at the top of a module."""
+    """Summary of a top-level statement in a module."""
 
     digest: bytes
     function: str
-    """The name of the function that it defines, if it does nothing else."""
+    """The function's name if the statement is a ``def`` without side effects, or else ""."""
     words: frozenset[str]
     imports: tuple[ImportStatement, ...]
     has_computed_import: bool
 
 
 def digest_modules(walk: Walk) -> dict[str, bytes]:
-    """Return the parts for the modules that a walk has met, and for those that these import. What
-    they use in turn is added to the walk."""
+    """Return fingerprint parts for the user modules that a walk has visited, and their imports.
+
+    The dependencies of these modules are added to the walk.
+    """
+    # Repeat until the walk discovers no further modules.
     sources = ModuleSources()
     while True:
         walk.run()
@@ -71,7 +75,7 @@ def _with_packages(names: Iterable[str]) -> set[str]:
 
 
 def _select_statements(used: dict[str, ModuleSource], walk: Walk) -> dict[str, list[_Statement]]:
-    """Return the statements of each module, without the functions that no import can call."""
+    """Return each module's statements, omitting the functions that cannot run during an import."""
     parsed = {
         name: _parse(source.text, source.code, walk.reads_docstrings)
         for name, source in used.items()
@@ -116,7 +120,7 @@ def _add_uses(source: ModuleSource, statements: Iterable[_Statement], walk: Walk
 
 @functools.lru_cache(maxsize=1024)
 def _parse(text: bytes, code: bytes, with_docstrings: bool) -> tuple[_Statement, ...]:
-    """Return the statements of a module, given its compressed text and code."""
+    """Summarize a module's top-level statements, given its compressed source and bytecode."""
     if not text:
         if not code:
             return ()
@@ -146,8 +150,10 @@ def _read_statement(statement: ast.stmt) -> _Statement:
 
 
 def _flatten(node: ast.AST) -> Iterator[object]:
-    """Yield a node without the nodes below it. ``ast.dump`` would recurse too deeply for a long
-    expression."""
+    """Yield the type and the fields of an AST node, without its children.
+
+    ``ast.dump`` would exceed the recursion limit on a long expression.
+    """
     yield type(node).__name__
     for _, field in ast.iter_fields(node):
         values = field if isinstance(field, list) else [field]
@@ -168,12 +174,14 @@ def _get_word(node: ast.AST) -> str | None:
     if isinstance(node, ast.alias):
         return node.name
     if isinstance(node, ast.Assert):
-        return "__debug__"  # the statement reads this name
+        # An assert statement implicitly reads __debug__.
+        return "__debug__"
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None
 
 
 def _iter_imports(node: ast.AST) -> Iterator[ImportStatement | None]:
-    """Yield what a node imports; None for a module whose name is computed."""
+    """Yield the imports of an AST node, with None for a module whose name is computed at run
+    time."""
     if isinstance(node, ast.Import):
         yield from (ImportStatement(0, alias.name, ()) for alias in node.names)
     elif isinstance(node, ast.ImportFrom):

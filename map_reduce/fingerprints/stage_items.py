@@ -1,9 +1,9 @@
-"""Digests the items of one call stage in one worker, regardless of the stage's earlier calls.
+"""Digests a call stage's items in one worker, independently of the stage's earlier calls.
 
-An item's digest covers the globals and class attributes that its methods use. Calls can change
-these values, for example by opening a client on first use. So the attempts of a stage share one
-digester, which remembers each class as it first saw it. It inspects only what its items refer to,
-and only while it digests them.
+An item's digest covers the globals and class attributes that its methods use. Calls can modify
+these values, for example by creating a client on first use. So the attempts of a stage share one
+digester, which remembers each class in the state in which it first saw it. The digester inspects
+only what its items refer to, and only while it is digesting them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ _CONTAINERS = (*_DICTS, list, set, deque)
 _Variables = dict[str, Any]
 
 _FirstValues = dict[tuple[int, str], tuple[_Variables, Callable[[], _Variables]]]
-"""The first values of a global or of a class's attributes, and a function that reads the current
-ones. The function keeps the namespace or class alive, whose ``id`` is in the key."""
+"""The initial values of globals and class attributes, each with a reader for the current values.
+
+Each key contains the ``id`` of a namespace or class, which the reader function keeps alive.
+"""
 
 
 class StageDigester(ItemDigester):
-    """An :class:`ItemDigester` that lasts for several attempts."""
+    """An :class:`ItemDigester` that is reused across the attempts of one stage."""
 
     def __init__(self) -> None:
         super().__init__(with_code=True)
@@ -42,10 +44,10 @@ class StageDigester(ItemDigester):
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
-        """Surround an attempt, whose changes to the remembered state do not count.
+        """Wrap an attempt, so that its changes to globals and class attributes are ignored.
 
-        Changes between two attempts do count. They come from another stage or, in inline mode,
-        from the script, so ignoring them could give stale answers.
+        Changes between two attempts do affect the digests. They come from another stage or, in
+        inline mode, from the script, so ignoring them could return stale results.
         """
         before = self._after_attempt
         now = self._list_current_objects()
@@ -60,7 +62,7 @@ class StageDigester(ItemDigester):
             self._after_attempt = self._list_current_objects()
 
     def _list_current_objects(self) -> list[Any]:
-        """List the remembered variables' current values and their entries. Runs no user code."""
+        """List the tracked variables' current values and entries, without running user code."""
         objects = []
         for _, read in self._first_values.values():
             for value in read().values():
@@ -79,15 +81,15 @@ class StageDigester(ItemDigester):
         return [self._oldest.get(summary), *super()._recall(summary)]
 
     def _forget(self) -> None:
-        # The oldest entries predate the calls, so they could not be computed again.
+        # Keep the oldest entries. They predate the calls, so they cannot be recomputed.
         self._oldest = self._oldest or self._remembered
         super()._forget()
 
 
 class _FirstValueWalk(Walk):
-    """Sees the values that globals and class attributes had when an earlier walk first read them.
+    """A walk that uses the first observed values of globals and class attributes.
 
-    An item of a new shape or class needs a new walk, which can take place after some calls.
+    An item with a new structure or class requires a new walk, possibly after some calls have run.
     """
 
     def __init__(self, first_values: _FirstValues) -> None:
@@ -104,7 +106,7 @@ class _FirstValueWalk(Walk):
     def _read_first(self, key: tuple[int, str], read: Callable[[], _Variables]) -> _Variables:
         if key in self._first_values:
             return self._first_values[key][0]
-        # An empty container is copied, because calls can fill it in place, as they do with a memo.
+        # Copy empty containers, because calls can fill them in place, for example as a memo.
         values = {
             name: copy.copy(value) if type(value) in _CONTAINERS and not value else value
             for name, value in read().items()

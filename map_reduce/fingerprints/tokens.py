@@ -1,4 +1,4 @@
-"""Lists the tokens of classes, markers and modules under names that are equal in every run.
+"""Lists the tokens of classes, markers and modules under names that are stable across runs.
 
 ``pickling/aliases.py`` uses these lists to load the pickles of an earlier run.
 """
@@ -17,33 +17,33 @@ from map_reduce.pickling.pickler import get_class_token
 
 
 def is_global_name(name: str) -> bool:
-    """Whether a token's name is that of a module or of a global, and so is the same in all
-    fingerprints."""
+    """Return whether a token is named after a module or a global, as in every fingerprint."""
     return re.fullmatch(r"module .*|\w+ [\w.]+:[\w.]+", name) is not None
 
 
 class TokenList:
-    """Collects tokens, and assigns those that pickling has not assigned yet."""
+    """Collects the tokens of classes, markers and modules, and assigns any that are missing."""
 
     def __init__(self) -> None:
         self._tokens: dict[str, str] = {}
         self._registrar = markers.MarkerRegistrar()
 
     def find_name(self, value: Any) -> str | None:
-        """Return where one of the user's modules, or a class in it, has this marker or class."""
+        """Return the "module:name" of a marker or class in the user's modules, or None."""
         found = self._names.get(id(value)) if _can_have_name(value) else None
         return None if found is None else found[0]
 
     def borrow_names(self, other: TokenList) -> None:
-        """Use the names that another list has found, instead of searching all modules again."""
+        """Reuse another list's name index, to avoid searching all modules again."""
         self._names = other._names
 
     def add_class(self, kind: type, place: str) -> None:
-        """Add a class. ``place`` names it if no global variable does."""
+        """Record a class's token. ``place`` is the fallback name if no global refers to the
+        class."""
         self._tokens[f"class {self.find_name(kind) or place}"] = get_class_token(kind)
 
     def add_marker(self, value: Any, place: str) -> None:
-        """Add an object if it is a marker."""
+        """Record an object's token if the object is a marker."""
         name = self.find_name(value)
         if type(value) is object or (name is not None and markers.is_marker(value)):
             markers.register(value)
@@ -53,7 +53,8 @@ class TokenList:
             self._tokens[f"marker {name or place}"] = token
 
     def add_module(self, name: str, file: str) -> None:
-        """Add a module. Pickles recognise it by its file, which can be moved."""
+        """Record a module's file path, by which pickles identify it and which can differ per
+        run."""
         self._tokens[f"module {name}"] = file
 
     def as_tuple(self) -> ObjectTokens:
@@ -61,16 +62,19 @@ class TokenList:
 
     @functools.cached_property
     def _names(self) -> dict[int, tuple[str, Any]]:
-        """The names of objects by ``id``. Of several, the first in the module that was imported
-        first counts: names that are added later, such as a loop's variable, do not change it.
-        The objects are kept alive, so that no others get their ids."""
+        """Maps the ``id`` of each class and marker in the user's modules to its name and itself.
+
+        If an object has several names, the first name in the earliest imported module wins. Names
+        that are added later, such as loop variables, therefore have no effect. The objects are kept
+        alive so that their ids are not reused.
+        """
         own = [
             (name, module) for name, module in sys.modules.copy().items() if is_user_module(module)
         ]
         names: dict[int, tuple[str, Any]] = {}
         for module_name, module in sorted(own, key=lambda pair: pair[0] in MAIN_NAMES):
             for name, value in markers.iter_members(module):
-                # A notebook has its outputs in _ and _7.
+                # Skip names such as _ and _7, in which notebooks store cell outputs.
                 if name.strip("_0123456789") and _can_have_name(value):
                     names.setdefault(id(value), (f"{module_name}:{name}", value))
         return names

@@ -1,4 +1,4 @@
-"""Digests any object by what pickle would send of it, in a form that is equal in all processes."""
+"""Digests arbitrary objects by their pickled state, with the same result in every process."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ from map_reduce.util.secret_values import find_secrets, hide
 from map_reduce.util.user_warnings import warn
 
 BATCH_ENTRIES = 1000
-"""The number of entries of a container that are pickled at once."""
+"""Number of container entries that are pickled together in one batch."""
 
 FEW_ENTRIES = 16
-"""The entries of a smaller container are digested one by one, so a shared one is read once."""
+"""Minimum container size for batching. Below it, shared entries are digested only once."""
 
 SORTED_LEVELS = 2
-"""How many levels of sets inside the members of a set decide their order. They can be a circle."""
+"""Maximum depth of nested sets that is used to sort a set's members. Guards against cycles."""
 
 FirstSeen = tuple[str, int]
-"""The part in which an object was met first, and its number there."""
+"""The fingerprint part in which an object was first seen, and its index in that part."""
 
 KnownObject = tuple[int, bytes, FirstSeen | None]
-"""The ``id`` of an object, its digest, and its place if its identity can matter."""
+"""An object's ``id``, its digest, and where it was first seen if its identity can matter."""
 
 BUILTIN_LEVELS = 5
-""":func:`digest_builtin` follows containers to this depth. It does not notice shared ones."""
+"""Maximum container depth for :func:`digest_builtin`, which does not detect shared objects."""
 
 _ATOMS: Mapping[type, Callable[[Any], bytes]] = {
     str: lambda value: b"s" + value.encode("utf-8", "surrogatepass"),
@@ -69,7 +69,7 @@ _TYPE_PARAMETERS = ("TypeVar", "ParamSpec", "TypeVarTuple")
 
 
 class _WatchedDict(dict[int, Any]):
-    """Notes the keys that ``get`` is asked for."""
+    """A dict that records the keys that are passed to ``get``."""
 
     def __init__(self, entries: Mapping[int, Any]) -> None:
         super().__init__(entries)
@@ -81,25 +81,27 @@ class _WatchedDict(dict[int, Any]):
 
 
 class ValueDigester:
-    """Digests objects. It knows functions, classes and modules by their names only; subclasses look
-    into them.
+    """Digests objects, without following what functions, classes and modules refer to.
 
-    It looks at ``type(value)`` only, because ``isinstance`` makes lazy objects do their work.
+    Subclasses inspect these definitions in depth. Only ``type(value)`` is used for type checks,
+    because ``isinstance`` forces lazy objects to evaluate.
 
     Args:
-        secrets: these count by the names of their variables, and not by their values.
+        secrets: values that are digested as the names of their variables instead.
     """
 
     def __init__(self, set_levels: int = SORTED_LEVELS + 1, secrets: Secrets = ()) -> None:
         self._set_levels = set_levels
         self._secrets = secrets
         self.part = ""
-        """The name of the part that is being digested."""
+        """The name of the fingerprint part that is currently being digested."""
         self.definitions: list[Any] = []
-        """The functions, classes and modules that were met, in this order."""
+        """The functions, classes and modules encountered so far, in order."""
         self._numbers = itertools.count()
-        self._known: dict[int, tuple[Any, bytes, FirstSeen | None]] = {}  # keeps the objects alive
-        self._open: dict[int, int] = {}  # the objects that are being digested, and their depths
+        # The entries keep their objects alive, so that the ids are not reused.
+        self._known: dict[int, tuple[Any, bytes, FirstSeen | None]] = {}
+        # Maps the id of each object that is still being digested to its depth, to detect cycles.
+        self._open: dict[int, int] = {}
 
     @functools.cached_property
     def _pickler(self) -> Pickler:
@@ -112,13 +114,13 @@ class ValueDigester:
         return process_object_reducers()
 
     def list_known(self, among: Container[int] | None = None) -> tuple[KnownObject, ...]:
-        """Return the objects that were digested so far, or those that have one of these ids."""
+        """Return the objects digested so far, optionally only those whose ids are in ``among``."""
         known = self._known.items()
         return tuple([(at, *one[1:]) for at, one in known if among is None or at in among])
 
     @contextlib.contextmanager
     def watch_lookups(self) -> Iterator[dict[int, Any]]:
-        """Yield a dict that afterwards has all objects that the block has met, by ``id``."""
+        """Yield a dict that, on exit, contains every object visited in the block, by ``id``."""
         self._known = watched = _WatchedDict(self._known)
         met: dict[int, Any] = {}
         yield met
@@ -131,7 +133,7 @@ class ValueDigester:
         """Return the digest of an object.
 
         Raises:
-            Exception: the object cannot be pickled; a user's ``__reduce__`` can raise anything.
+            Exception: the object cannot be pickled. A user's ``__reduce__`` can raise anything.
         """
         kind: Any = type(value)
         if (encode := _ATOMS.get(kind)) is not None:
@@ -158,7 +160,7 @@ class ValueDigester:
         return digest
 
     def without_secrets(self, value: Any) -> Any:
-        """Return a text or bytes with the names of variables in place of their secrets."""
+        """Replace the secrets in a string or bytes value with the names of their variables."""
         if type(value) is bytes:
             found = find_secrets(value, self._secrets)
         elif type(value) is str:
@@ -173,11 +175,11 @@ class ValueDigester:
         return hidden if type(value) is str else hidden.encode()
 
     def digest_all(self, tag: str, values: Iterable[Any]) -> bytes:
-        """Return one digest for these objects in their order."""
+        """Return a single digest for a tag and a sequence of objects."""
         return digest_short(b"".join([tag.encode(), b":", *map(self.digest, values)]))
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
-        """Return what stands for a function, a class or a module."""
+        """Return the values that represent a function, class or module in a digest."""
         if type(value) is types.FunctionType:
             return value.__module__, value.__qualname__, value.__code__
         if issubclass(type(value), type):
@@ -185,14 +187,14 @@ class ValueDigester:
         return (value.__name__,)
 
     def identify(self, value: Any, place: FirstSeen | None) -> str:
-        """Return what tells a possible marker from others with the same contents."""
+        """Return a string that distinguishes a possible marker from others with equal contents."""
         return ""
 
     def note_shared(self, value: Any, place: FirstSeen) -> None:
-        """Note that an object was met again whose identity can matter."""
+        """Handle a repeated reference to an object whose identity can matter."""
 
     def note_name(self, module: str, name: str) -> None:
-        """Note that an object is known by its name in a module."""
+        """Handle an object that is digested by its module and name."""
 
     def sort(self, members: Iterable[Any]) -> list[Any]:
         """Return the members of a set in an order that does not depend on their hashes."""
@@ -265,7 +267,8 @@ class ValueDigester:
         if kind is types.MethodType and not self._is_module_function(value):
             return value.__func__, value.__self__
         if kind.__name__ == "StepLabel" and kind.__module__.startswith(THIS_LIBRARY):
-            return kind, value.number, value.follows_batch  # its text has a line number
+            # Omit the label's text, because it contains a line number.
+            return kind, value.number, value.follows_batch
         if kind is property:
             return kind, value.fget, value.fset, value.fdel
         if kind.__name__ == "_tuplegetter":
@@ -288,8 +291,7 @@ class ValueDigester:
         return self._describe_reduced(value)
 
     def _is_module_function(self, method: types.MethodType) -> bool:
-        """Whether this is a method like ``random.randint``, whose object workers have their own
-        of."""
+        """Return whether a method is a module-level function such as ``random.randint``."""
         kind = type(method.__self__)
         module = sys.modules.get(kind.__module__)
         return not is_user_class(kind) and getattr(module, method.__name__, None) is method
@@ -300,7 +302,8 @@ class ValueDigester:
         if issubclass(kind, threading.local) and kind.__reduce_ex__ is object.__reduce_ex__:
             reducer = reduce_thread_local
         reduced = (reducer or self._pickler.reducer_override)(value)
-        # The keys in existing caches have a connection itself, not the value that workers get.
+        # Existing cache keys digest the connection itself, not the placeholder that workers
+        # receive.
         if reduced is NotImplemented or kind.__module__ == "multiprocessing.connection":
             reducer = copyreg.dispatch_table.get(kind)
             reduced = value.__reduce_ex__(PROTOCOL) if reducer is None else reducer(value)
@@ -312,26 +315,33 @@ class ValueDigester:
             return kind, module, reduced, without_docstring(attributes) if is_own else None
         make, arguments, state, items, pairs, fill = (*reduced, None, None, None, None)[:6]
         if issubclass(kind, Broadcast) and make is load_broadcast:
-            arguments = arguments[:1]  # without the id of its job
+            # Omit the id of the job that produced the broadcast.
+            arguments = arguments[:1]
         if kind is Cache:  # ``take_over`` changes no output, and keys that exist are without it
             arguments = (
                 kind,
                 {name: one for name, one in arguments[1].items() if name != "take_over"},
             )
         if issubclass(kind, Options) and kind.__reduce__ is Options.__reduce__:
-            for option in KEYWORD_OPTIONS:  # for the same reason; functions can hold options
+            # Functions can refer to Options, and existing cache keys do not include these fields
+            # either.
+            for option in KEYWORD_OPTIONS:
                 del arguments[1][option]
-            if len(arguments[1]) == len(kind.__match_args__):  # msgspec pickles these by position
+            # Without extra fields, use the positional form in which msgspec pickles a struct.
+            if len(arguments[1]) == len(kind.__match_args__):
                 make = kind
                 arguments = tuple(arguments[1].values())
         if (kind.__module__, kind.__name__) == ("pydantic._internal._decorators", "Decorator"):
-            return kind, value.cls_var_name, value.func, value.info  # without the class's address
+            # Omit the decorator's reference to its class, which contains a memory address.
+            return kind, value.cls_var_name, value.func, value.info
         return kind, make, arguments, state, [*(items or ())], [*(pairs or ())], fill
 
 
 def digest_builtin(value: Any, levels: int = BUILTIN_LEVELS) -> bytes | None:
-    """Return what a :class:`ValueDigester` returns for lists, tuples and dicts of numbers and
-    text, several times faster; None for other values."""
+    """Digest nested lists, tuples and dicts of numbers and strings, or return None for others.
+
+    The result equals that of :class:`ValueDigester`, but is computed several times faster.
+    """
     kind = type(value)
     if not levels:
         return None
@@ -374,14 +384,18 @@ def _digest_builtins(tag: bytes, values: Any, levels: int) -> bytes | None:
 
 
 def _describe_address(variable: str, secret: bytes) -> tuple[str, ...]:
-    """Return all but the password of a secret that is an address, and nothing of any other secret.
-    Another database, user or schema gives other answers."""
+    """Return the non-password components of a secret connection URL, or () for other secrets.
+
+    They belong in the digest because a different database, user or schema gives different results.
+    """
     text = secret.decode(errors="replace")
     if "://" in text:
         _, credentials, _, query = split_address(text)
-        user, has_password, _ = credentials.partition(":")  # a single name can be a token
+        # A user name without a password can be an access token.
+        user, has_password, _ = credentials.partition(":")
         return redact_address(text), user if has_password else "", redact(query)
-    if variable.upper() == "DATABASE_URL":  # such as "host=live user=me password=…"
+    # The value can also be a connection string, such as "host=live user=me password=…".
+    if variable.upper() == "DATABASE_URL":
         return (re.sub(r"(?i)(password|pwd)=[^\s;]*", "", text),)
     return ()
 
@@ -391,7 +405,8 @@ def without_docstring(attributes: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _describe_array(array: Any) -> tuple[Any, ...]:
-    if array.dtype.hasobject or array.dtype.kind == "T":  # its memory holds addresses
+    # The buffers of object and string arrays contain pointers, so digest the elements instead.
+    if array.dtype.hasobject or array.dtype.kind == "T":
         contents = array.ravel().tolist()
     else:
         ordered = array.T if array.flags.f_contiguous else array

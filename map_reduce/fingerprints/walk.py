@@ -1,7 +1,7 @@
-"""Follows the user's functions and classes to all that they refer to.
+"""Digests the user's functions and classes, and everything that they transitively refer to.
 
-Each function, class and global variable is a part of its own, and others refer to it by its name.
-So recursion needs no care, and an edit changes only the part that was edited.
+Each function, class and global variable is a separate fingerprint *part*, and other parts refer to
+it by name. Recursion therefore needs no special handling, and an edit changes only the edited part.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ UNNAMED_MARKER_PART = "a marker in the items"
 UNKNOWN_PART = " cannot be compared with earlier runs"
 
 ANY_GLOBAL = frozenset(("globals", "eval", "exec"))
-"""Built-in functions with which code can read any global of its module."""
+"""Built-in functions that let code read any global of its module."""
 
 _NAMESPACE_ATTRIBUTES = frozenset(("__globals__", "f_globals"))
 
@@ -72,38 +72,38 @@ _DERIVED_ATTRIBUTES = frozenset(
         *("__pydantic_parent_namespace__", "__pydantic_setattr_handlers__", "__signature__"),
     )
 )
-"""Attributes of classes that are only notes, or that are made from others, often on first use."""
+"""Class attributes that are mere metadata, or are derived from others (often lazily)."""
 
 _IMMUTABLE_TYPE = 1 << 8
-"""A flag that only compiled classes have."""
+"""``Py_TPFLAGS_IMMUTABLETYPE``, which is set only on classes implemented in C."""
 
 
 class Walk(ValueDigester):
-    """Collects the parts of a fingerprint.
+    """Traverses code and data, and collects the parts of a fingerprint.
 
     Args:
-        is_input: whether it digests items, which can refer to markers of the functions.
+        is_input: whether the walk digests input items, which can refer to the functions' markers.
     """
 
     def __init__(self, *, is_input: bool = False, secrets: Secrets = ()) -> None:
         super().__init__(secrets=secrets)
         self.modules: set[str] = set()
-        """The user's modules that workers import."""
+        """Names of the user modules that workers import."""
         self.whole_modules: set[str] = set()
-        """Those of them of which any function can be called."""
+        """Names of the user modules in which any function might be called."""
         self.packages: set[str] = set()
-        """The installed modules that are used."""
+        """Names of the installed modules that the code uses."""
         self.words: set[str] = set()
-        """The names and the strings in the user's code."""
+        """The identifiers and string literals in the user's code."""
         self.installed_words: set[str] = set()
-        """Those in the code of installed packages that is sent by value, such as a lambda."""
+        """The identifiers and strings in installed code that is sent by value, such as lambdas."""
         self.codes: list[tuple[types.CodeType, Mapping[str, Any]]] = []
-        """The user's code, each with its globals."""
+        """The user's code objects, each with its globals."""
         self.tokens = TokenList()
         self.unnamed_markers: list[Any] = []
-        """Those in the items that no global variable has."""
+        """Markers in the input items that are not bound to any global variable."""
         self.has_generated_classes = False
-        """See ``generated_classes.py``."""
+        """Whether the walk has seen a class generated at run time (``generated_classes.py``)."""
         self._is_input = is_input
         self._parts: dict[str, bytes] = {}
         self._todo: deque[tuple[str, Callable[[], Iterable[Any]]]] = deque()
@@ -112,10 +112,11 @@ class Walk(ValueDigester):
         self._patches: set[tuple[str, ...]] = set()
         self._shared: list[tuple[str, FirstSeen]] = []
         self._docstrings: list[Any] = []
-        self._bases: list[type] = []  # classes whose subclasses have not been added
+        # Classes whose subclasses have not been added to the walk yet.
+        self._bases: list[type] = []
 
     def add_roles(self, functions: Mapping[str, Any]) -> None:
-        """Add the functions of a job."""
+        """Digest a job's functions, with one fingerprint part per role."""
         for role in sorted(functions):
             self.add_part(f"{ROLE_PART}{role}", functions[role])
         self.run()
@@ -124,21 +125,23 @@ class Walk(ValueDigester):
         self._todo.append((name, lambda: (value,)))
 
     def add_patch(self, path: tuple[str, ...], value: Any) -> None:
-        """Add what the user has put at this place in an installed module."""
+        """Add the value of a monkeypatch, given its attribute path in an installed module."""
         if path not in self._patches:
             self._patches.add(path)
             self.add_part(self._make_name(".".join(path)), value)
 
     def add_unknown(self, what: str, reason: str) -> None:
-        """Make the fingerprint differ from all others."""
+        """Add a random part for something that cannot be digested, so that the cache never hits."""
         self._parts[f"{what}{UNKNOWN_PART} ({reason})"] = os.urandom(DIGEST_BYTES)
 
     def add_import(self, name: str) -> None:
-        """Add a module that code imports when it runs, and of which it can use anything."""
+        """Add a module that is imported at run time, assuming that any of its names can be used."""
         module = sys.modules.get(name)
         if module is not None and is_user_module(module):
             self._add_whole(vars(module))
-        elif module is None:  # its source shows whose it is
+        elif module is None:
+            # The module is not imported yet. Its source will show whether it is user code or an
+            # installed package.
             self.modules.add(name)
             self.whole_modules.add(name)
             self.packages.add(name)
@@ -146,17 +149,18 @@ class Walk(ValueDigester):
             self.packages.add(name)
 
     def borrow_lookups(self, other: Walk) -> None:
-        """Use the tables that another walk has made of this process, instead of making them."""
+        """Reuse another walk's process-wide lookup tables instead of rebuilding them."""
         self.tokens.borrow_names(other.tokens)
         self._pickler, self._process_reducers = other._pickler, other._process_reducers
 
     def digest_first_part(self, name: str, value: Any) -> Mapping[str, bytes]:
-        """Digest a value, but not yet the definitions that it refers to. Returns all parts."""
+        """Digest a value, but not yet the definitions that it refers to. Return all parts so
+        far."""
         self._digest_part(name, lambda: (value,))
         return self._parts
 
     def summarize(self) -> Hashable:
-        """Return what the first part has left for the other parts to follow."""
+        """Return a hashable summary of the definitions and names that the first part refers to."""
         return (*map(id, self.definitions), *self._shared, frozenset(self.words), *self.packages)
 
     def _digest_part(self, name: str, describe: Callable[[], Iterable[Any]]) -> None:
@@ -169,7 +173,7 @@ class Walk(ValueDigester):
             self.add_unknown(name, f"{type(error).__name__}: {str(error)[:100]}")
 
     def run(self) -> None:
-        """Digest the parts that were added, and those that they refer to."""
+        """Digest all queued parts, and the parts that they refer to."""
         while self._todo:
             self._digest_part(*self._todo.popleft())
             if not self._todo and self._bases and "__subclasses__" in self.words:
@@ -178,7 +182,7 @@ class Walk(ValueDigester):
                 self.add_part(self._make_name("__subclasses__()"), subclasses)
 
     def finish(self) -> dict[str, bytes]:
-        """Return the digests of all parts, by their names."""
+        """Complete the walk, and return the digest of each part by name."""
         self.run()
         if self._shared:
             self._parts[SHARING_PART] = digest_literal(self._shared)
@@ -192,7 +196,7 @@ class Walk(ValueDigester):
 
     @property
     def variable_parts(self) -> set[str]:
-        """The names of the parts that have the values of global variables."""
+        """Names of the fingerprint parts that contain the values of global variables."""
         return {part for (_, name), part in self._variables.items() if name}
 
     def list_tokens(self) -> ObjectTokens:
@@ -213,7 +217,7 @@ class Walk(ValueDigester):
         if not self._is_input:
             self.tokens.add_marker(value, f"{self.part} {place and place[1]}")
             return ""
-        # Items do not show which marker of the functions they have, if it has no name.
+        # If a marker in the items has no name, it cannot be matched with a marker of the functions.
         name = self.tokens.find_name(value)
         if name is not None:
             self.tokens.add_marker(value, name)
@@ -273,12 +277,14 @@ class Walk(ValueDigester):
     def _describe_class(self, kind: type) -> Iterator[Any]:
         self._bases.append(kind)
         yield from (type(kind), kind.__bases__, kind.__name__)
-        if "_abc_impl" in vars(kind):  # the classes that were registered with it
+        # Include the virtual subclasses that are registered with the ABC.
+        if "_abc_impl" in vars(kind):
             yield {reference() for reference in abc._get_dump(kind)[0]}  # type: ignore[attr-defined]
         yield from self._describe_annotations(kind, _namespace_of(kind.__module__))
         for attribute in self._read_attributes(kind).items():
             yield from attribute
-        if managing_packages(kind):  # these can put it into a schema, as pydantic does
+        # Packages such as pydantic can copy the docstring into a schema.
+        if managing_packages(kind):
             yield kind.__doc__
         if any(base.__module__ == "msgspec" for base in kind.__mro__):
             yield from _describe_struct(kind)
@@ -311,7 +317,8 @@ class Walk(ValueDigester):
             yield from self._describe_uses(part, namespace)
 
     def _describe_uses(self, code: types.CodeType, namespace: dict[str, Any]) -> Iterator[Any]:
-        """Yield what stands for the globals that the code reads, and add what it imports."""
+        """Yield a reference for each global that ``code`` reads, and add its imports to the
+        walk."""
         facts = read_code(code)
         self.words |= facts.words
         self.codes.append((code, namespace))
@@ -346,7 +353,7 @@ class Walk(ValueDigester):
     def _follow(
         self, namespace: dict[str, Any], path: tuple[str, ...], code: types.CodeType
     ) -> Any:
-        """Return what stands for a dotted name. Of a user's module, only that attribute counts."""
+        """Return the reference for a dotted name. In a user module, only that attribute is used."""
         value = self._read_global(namespace, path[0])
         self._note_use(value, code)
         if type(value) is types.ModuleType and len(path) > 1 and path[1] in vars(value):
@@ -354,7 +361,8 @@ class Walk(ValueDigester):
                 self._note_module(value.__name__)
                 return self._follow(vars(value), path[1:], code)
             inner = value
-            for name in path[1:]:  # the modules inside a package can be patched as well
+            # The submodules of an installed package can be monkeypatched too.
+            for name in path[1:]:
                 inner = vars(inner).get(name)  # type: ignore[assignment]
                 if type(inner) is not types.ModuleType:
                     break
@@ -363,14 +371,16 @@ class Walk(ValueDigester):
 
     def _note_use(self, value: Any, code: types.CodeType) -> None:
         if type(value) is str:
-            self.words.add(value)  # it can be the name of an environment variable
+            # The string could be the name of an environment variable.
+            self.words.add(value)
         elif issubclass(type(value), types.ModuleType) and not is_user_module(value):
             patches = dict(monkeypatches.replaced_attributes(value, code))
             for path in sorted(patches):
                 self.add_patch(path, patches[path])
 
     def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
-        """Return the definition that a global variable has, or else the name of its own part."""
+        """Return a global's function, class or module. For data, queue a part and return its
+        name."""
         value = self._read_global(namespace, name)
         if issubclass(type(value), type | types.FunctionType | types.ModuleType):
             return (value,)
@@ -382,7 +392,7 @@ class Walk(ValueDigester):
         return self._variables[key]
 
     def _add_whole(self, namespace: dict[str, Any]) -> None:
-        """Add all globals of a module, because code can look up any of them."""
+        """Add all of a module's globals to the walk, because code could look up any of them."""
         if (id(namespace), "") in self._variables:
             return
         module = str(namespace.get("__name__"))
@@ -399,7 +409,8 @@ class Walk(ValueDigester):
 
 
 class ContentWalk(Walk):
-    """Digests items, and knows the classes in them by their names."""
+    """A walk for input items that identifies their classes by name, and ignores the classes'
+    code."""
 
     def describe_definition(self, value: Any) -> tuple[Any, ...]:
         if issubclass(type(value), type):
@@ -408,11 +419,12 @@ class ContentWalk(Walk):
 
 
 class NameWalk(Walk):
-    """Knows the user's functions and classes by their names, and by the values they were made with.
-    This tells jobs apart whose code a version stands for.
+    """A walk that identifies functions and classes by name and bound values, rather than by code.
+
+    It distinguishes between jobs whose code is replaced by an explicit cache version.
 
     Args:
-        with_paths: whether the paths of the user's files count, and not only the script's name.
+        with_paths: whether to include the paths of the user's files, not just the script's name.
     """
 
     def __init__(self, *, with_paths: bool = False, secrets: Secrets = ()) -> None:
@@ -422,7 +434,8 @@ class NameWalk(Walk):
     def digest(self, value: Any) -> bytes:
         try:
             return super().digest(value)
-        except (TypeError, pickle.PicklingError):  # the version stands for such an object, too
+        except (TypeError, pickle.PicklingError):
+            # The explicit version also covers unpicklable objects, so use only their type.
             return super().digest(type(value))
 
     def identify(self, value: Any, place: FirstSeen | None) -> str:
@@ -450,12 +463,13 @@ class NameWalk(Walk):
         yield read_cells(function)
         if function.__code__.co_name == "<lambda>":
             yield function.__code__
-        if "<" in function.__qualname__:  # defaults are a way to bind the values of variables
+        # Lambdas and nested functions often use default arguments to capture variables.
+        if "<" in function.__qualname__:
             yield from (function.__defaults__, function.__kwdefaults__)
 
 
 def is_installed(value: Any) -> bool:
-    """Whether a function or class is completely known by its name and the version of a package."""
+    """Return whether a function or class is fully identified by its name and package version."""
     if type(value) is not types.FunctionType:
         return _is_compiled(value) or not (is_user_class(value) or locate(value) is None)
     owner = owning_module(value.__globals__)
@@ -469,12 +483,13 @@ def _is_compiled(kind: type) -> bool:
     return (
         bool(kind.__flags__ & _IMMUTABLE_TYPE)
         or getattr(vars(kind).get("__new__"), "__self__", None) is kind
-        or "_cython_3" in str(kind.__module__)  # the types that all modules of Cython share
+        # Cython modules share some types, which live in a module with such a name.
+        or "_cython_3" in str(kind.__module__)
     )
 
 
 def read_attributes(kind: type) -> dict[str, Any]:
-    """Return the attributes of a class that count in its digest."""
+    """Return the attributes of a class that are included in its digest."""
     return {
         name: value
         for name, value in vars(kind).copy().items()
@@ -483,12 +498,12 @@ def read_attributes(kind: type) -> dict[str, Any]:
 
 
 def read_cells(function: types.FunctionType) -> dict[str, Any]:
-    """Return the variables of a closure that have values."""
+    """Return a function's closure variables by name, omitting the unassigned ones."""
     values = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
             values[name] = cell.cell_contents
-        except ValueError:  # the cell is not filled yet
+        except ValueError:
             continue
     return values
 
@@ -497,7 +512,8 @@ def _describe_struct(kind: Any) -> Iterator[Any]:
     names = [*kind.__struct_fields__]
     encoded = [*kind.__struct_encode_fields__]
     defaults = [getattr(default, "factory", default) for default in kind.__struct_defaults__]
-    if issubclass(kind, Options):  # keys that exist are without these fields
+    # Existing cache keys do not include these fields.
+    if issubclass(kind, Options):
         for option in KEYWORD_OPTIONS:
             from_end = names.index(option) - len(names)
             del names[from_end], encoded[from_end], defaults[from_end]
