@@ -108,11 +108,12 @@ def fingerprint_code(
         names = NameWalk(with_paths=is_of_step, secrets=secrets)
         names.add_roles(functions)
         code = code | dependencies if is_of_step else code
-        return parts | names.finish(), {
-            n: part for n, part in code.items() if UNKNOWN_PART not in n
-        }
+        counted = parts | names.finish()
+        replaced = {label: part for label, part in code.items() if UNKNOWN_PART not in label}
+        return counted, replaced
 
-    exact, ignored = public, public_code = describe(code, ())
+    exact, ignored = describe(code, ())
+    public, public_code = exact, ignored
     if secrets := known_secrets():
         public, public_code = describe(
             _digest_code(Walk(secrets=secrets), functions, is_inline), secrets

@@ -121,7 +121,7 @@ class ItemDigester:
         parts = complete_parts(walk) if self.with_code else walk.finish()
         found = walk.unnamed_markers
         if not found or any(
-            type(one) is object or markers.get_token(one) in known for one in found
+            type(marker) is object or markers.get_token(marker) in known for marker in found
         ):
             return None
         return combine_parts(
@@ -156,12 +156,15 @@ class ItemDigester:
         if any(UNKNOWN_PART in name for name in parts):
             return _OtherParts.of(parts).digest(parts.get(ITEMS_PART, b""))
         others = _OtherParts.of(parts)
-        if not any(type(one) is types.FunctionType and one.__closure__ for one in definitions):
-            reached |= {id(one): one for one in definitions}
+        has_closures = any(
+            type(definition) is types.FunctionType and definition.__closure__
+            for definition in definitions
+        )
+        if not has_closures:
+            reached |= {id(definition): definition for definition in definitions}
             remembered = self._add_objects(summary, reached)
-            remembered.variants[tuple(one for one in known if one[0] in remembered.reached)] = (
-                others
-            )
+            shared = tuple(entry for entry in known if entry[0] in remembered.reached)
+            remembered.variants[shared] = others
         return others.digest(parts[ITEMS_PART])
 
     def _add_objects(self, summary: Hashable, reached: dict[int, Any]) -> Remembered:

@@ -44,7 +44,7 @@ class _PassedOnWalk(Walk):
     def run(self) -> None:
         super().run()
         if not self._has_imported:
-            replaced = {one.module for one in PROCESS.from_items.values()}
+            replaced = {replacement.module for replacement in PROCESS.from_items.values()}
             self.modules -= replaced - self.whole_modules
 
     def _refer_to_variable(self, namespace: dict[str, Any], name: str) -> Any:
@@ -61,12 +61,12 @@ def _find_imported_method(function: types.FunctionType) -> types.FunctionType | 
     The result is also None if the script has changed anything that the method uses, because the
     imported method's cached results would then be wrong.
     """
-    if (place := locate(function)) is None:
+    if (location := locate(function)) is None:
         return None
-    owner, _, name = place[1].rpartition(".")
-    for one in [*PROCESS.from_items.values()]:
-        if (one.module, one.qualname) == (place[0].__name__, owner):
-            method = getattr(one.imported, name, None)
+    owner, _, name = location[1].rpartition(".")
+    for replacement in [*PROCESS.from_items.values()]:
+        if (replacement.module, replacement.qualname) == (location[0].__name__, owner):
+            method = getattr(replacement.imported, name, None)
             if type(method) is types.FunctionType and _has_same_state(function, method):
                 return method
     return None

@@ -115,8 +115,10 @@ def _find_users_function(value: Any, depth: int = 0) -> tuple[Any, dict[str, Any
 def _list_seeds(value: Any) -> list[int]:
     """Return the seeds in one of this library's wrappers. Cached results depend on the seed."""
     definition, values = _take_apart(value)
-    own = (one for one in values.values() if _is_of_library(type(one)))
-    return [one.seed for one in own if hasattr(one, "seed")] if _is_of_library(definition) else []
+    if not _is_of_library(definition):
+        return []
+    library_objects = (bound for bound in values.values() if _is_of_library(type(bound)))
+    return [bound.seed for bound in library_objects if hasattr(bound, "seed")]
 
 
 def _is_of_library(definition: Any) -> bool:
@@ -128,7 +130,7 @@ def _take_apart(value: Any) -> tuple[Any, dict[str, Any]]:
     kind: Any = type(value)
     if issubclass(kind, functools.partial):
         definition, values = _take_apart(value.func)
-        values |= {f"argument {number}": one for number, one in enumerate(value.args, 1)}
+        values |= {f"argument {number}": arg for number, arg in enumerate(value.args, 1)}
         return definition, values | _label("argument", value.keywords)
     if kind is types.MethodType:
         return _take_apart(value.__func__)[0], _list_attributes(value.__self__)

@@ -47,9 +47,9 @@ class _PlainPickleFile(io.BytesIO):
         return super().write(data)
 
 
-def digest_bytes(*pieces: Any) -> bytes:
-    """Return the digest of these buffers, joined."""
-    return digest_chunks(pieces)
+def digest_bytes(*chunks: Any) -> bytes:
+    """Return the digest of the concatenation of some buffers."""
+    return digest_chunks(chunks)
 
 
 def digest_short(data: bytes) -> bytes:
@@ -57,11 +57,11 @@ def digest_short(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()[:DIGEST_BYTES]
 
 
-def digest_chunks(pieces: Iterable[Any]) -> bytes:
-    """Return the digest of a stream. It is SHA-256, for which processors have instructions."""
+def digest_chunks(chunks: Iterable[Any]) -> bytes:
+    """Return the truncated SHA-256 digest of a stream. CPUs accelerate this hash in hardware."""
     hasher = hashlib.sha256()
-    for piece in pieces:
-        hasher.update(piece)
+    for chunk in chunks:
+        hasher.update(chunk)
     return hasher.digest()[:DIGEST_BYTES]
 
 

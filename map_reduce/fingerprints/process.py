@@ -93,12 +93,13 @@ def _find_django_changes(walk: Walk) -> dict[tuple[str, ...], Any]:
     module = django_settings.get_module_name()
     # Ignore DATABASES: Django itself fills it with defaults, and database contents are never part
     # of a fingerprint.
-    if module and (in_doubt := containers.keys() - changes.keys() - {"DATABASES"}):
+    if module and (candidates := containers.keys() - changes.keys() - {"DATABASES"}):
         imported = _read_django_containers(module) or {}
+        # Compare the reprs, because the order and the types of the entries matter too.
         changes |= {
             name: containers[name]
-            for name in in_doubt
-            if repr(containers[name]) != repr(imported.get(name))  # the order and the types count
+            for name in candidates
+            if repr(containers[name]) != repr(imported.get(name))
         }
     if any(name.startswith(_LOCALIZED_MODULES) for name in walk.packages):
         changes |= django_settings.find_active()
@@ -152,9 +153,9 @@ def digest_variables(walk: Walk) -> dict[str, bytes]:
     """
     parts = {}
     if not _VARIABLE_READERS.isdisjoint(walk.words):
-        texts = " ".join(word for word in walk.words if "$" in word)
+        templates = " ".join(word for word in walk.words if "$" in word)
         for name, value in sorted(os.environ.items()):
-            if name in walk.words or f"${name}" in texts or f"${{{name}}}" in texts:
+            if name in walk.words or f"${name}" in templates or f"${{{name}}}" in templates:
                 variable = name, walk.without_secrets(value)
                 parts[f"{VARIABLE_PART}{name}"] = digest_literal(variable)
     if not _ARGUMENT_READERS.isdisjoint(walk.words):
@@ -178,8 +179,8 @@ def _flags_change_encoding() -> bool:
     if variable := os.environ.get("PYTHONUTF8"):
         is_on_by_default = variable == "1"
     else:
-        is_plain = locale.setlocale(locale.LC_CTYPE) in ("C", "POSIX")
-        is_on_by_default = is_plain or sys.version_info >= (3, 15)
+        is_c_locale = locale.setlocale(locale.LC_CTYPE) in ("C", "POSIX")
+        is_on_by_default = is_c_locale or sys.version_info >= (3, 15)
     if bool(sys.flags.utf8_mode) == is_on_by_default:
         return False
     if sys.version_info >= (3, 11):

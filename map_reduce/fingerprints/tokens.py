@@ -68,11 +68,11 @@ class TokenList:
         that are added later, such as loop variables, therefore have no effect. The objects are kept
         alive so that their ids are not reused.
         """
-        own = [
+        user_modules = [
             (name, module) for name, module in sys.modules.copy().items() if is_user_module(module)
         ]
         names: dict[int, tuple[str, Any]] = {}
-        for module_name, module in sorted(own, key=lambda pair: pair[0] in MAIN_NAMES):
+        for module_name, module in sorted(user_modules, key=lambda pair: pair[0] in MAIN_NAMES):
             for name, value in markers.iter_members(module):
                 # Skip names such as _ and _7, in which notebooks store cell outputs.
                 if name.strip("_0123456789") and _can_have_name(value):

@@ -73,10 +73,10 @@ class _WatchedDict(dict[int, Any]):
 
     def __init__(self, entries: Mapping[int, Any]) -> None:
         super().__init__(entries)
-        self.asked: set[int] = set()
+        self.requested: set[int] = set()
 
     def get(self, key: int, default: Any = None) -> Any:
-        self.asked.add(key)
+        self.requested.add(key)
         return super().get(key, default)
 
 
@@ -116,18 +116,19 @@ class ValueDigester:
     def list_known(self, among: Container[int] | None = None) -> tuple[KnownObject, ...]:
         """Return the objects digested so far, optionally only those whose ids are in ``among``."""
         known = self._known.items()
-        return tuple([(at, *one[1:]) for at, one in known if among is None or at in among])
+        return tuple([(key, *entry[1:]) for key, entry in known if among is None or key in among])
 
     @contextlib.contextmanager
     def watch_lookups(self) -> Iterator[dict[int, Any]]:
         """Yield a dict that, on exit, contains every object visited in the block, by ``id``."""
         self._known = watched = _WatchedDict(self._known)
-        met: dict[int, Any] = {}
-        yield met
-        met.update({at: watched[at][0] for at in watched.asked if at in watched})
+        visited: dict[int, Any] = {}
+        yield visited
+        visited.update({key: watched[key][0] for key in watched.requested if key in watched})
 
     def begin_part(self, name: str) -> None:
-        self.part, self._numbers = name, itertools.count()
+        self.part = name
+        self._numbers = itertools.count()
 
     def digest(self, value: Any) -> bytes:
         """Return the digest of an object.
@@ -228,7 +229,9 @@ class ValueDigester:
             return self.digest_all(tag, values)
         batches = (values[at : at + BATCH_ENTRIES] for at in range(0, len(values), BATCH_ENTRIES))
         refuses = functools.partial(find_secrets, secrets=self._secrets)
-        digests = [digest_plain(one, refuses) or self.digest_all("batch", one) for one in batches]
+        digests = [
+            digest_plain(batch, refuses) or self.digest_all("batch", batch) for batch in batches
+        ]
         return digest_bytes(tag.encode(), b" in batches:", *digests)
 
     def _order(self, members: Iterable[Any]) -> list[Any]:
@@ -317,10 +320,11 @@ class ValueDigester:
         if issubclass(kind, Broadcast) and make is load_broadcast:
             # Omit the id of the job that produced the broadcast.
             arguments = arguments[:1]
-        if kind is Cache:  # ``take_over`` changes no output, and keys that exist are without it
+        # ``take_over`` does not affect the output, and existing cache keys do not include it.
+        if kind is Cache:
             arguments = (
                 kind,
-                {name: one for name, one in arguments[1].items() if name != "take_over"},
+                {name: field for name, field in arguments[1].items() if name != "take_over"},
             )
         if issubclass(kind, Options) and kind.__reduce__ is Options.__reduce__:
             # Functions can refer to Options, and existing cache keys do not include these fields

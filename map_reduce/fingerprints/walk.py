@@ -475,8 +475,8 @@ def is_installed(value: Any) -> bool:
     owner = owning_module(value.__globals__)
     if owner is None or is_user_module(owner):
         return False
-    place = locate(value, value.__qualname__)
-    return place is not None and not is_user_module(place[0])
+    location = locate(value, value.__qualname__)
+    return location is not None and not is_user_module(location[0])
 
 
 def _is_compiled(kind: type) -> bool:
