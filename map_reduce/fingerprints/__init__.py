@@ -3,24 +3,25 @@
 This package runs in the script, and in workers for the items that only they see. Start with
 ``fingerprint.py``.
 
-A digest is equal in all processes. It changes with everything that can affect an output, as far as
-the client can see. An object without such a digest gets a random one, because mapping again is
-better than a stale result.
+A digest is the same in every process. It changes whenever anything changes that can affect the
+output, as far as the client can detect. An object that cannot be digested gets a random digest,
+because recomputing a result is better than returning a stale one.
 
-===================== ================================================================
-``plain.py``          built-in data, at the speed of pickle
-``values.py``         any object, by its pickled state
-``walk.py``           the user's functions and classes, and all that they refer to
-``items.py``          the many items of one run, quickly
-``stage_items.py``    the items of a call stage, regardless of its earlier calls
-``legacy_items.py``   items in the form that they had in earlier releases' workers
-``names.py``          the names of functions whose code a version stands for
-``tokens.py``         the names by which runs recognise each other's classes and markers
-``sources.py``        the syntax trees of the user's modules
-``packages.py``       the versions of installed packages
-``process.py``        settings, environment variables, and monkeypatches
-``declared_files.py`` the files that ``Cache`` names
-===================== ================================================================
+======================== ========================================================================
+``plain.py``             built-in data, at the speed of pickle
+``values.py``            any object, by its pickled state
+``walk.py``              the user's functions and classes, and everything that they refer to
+``items.py``             the items of a run, with memoization
+``stage_items.py``       the items of a call stage, independently of its earlier calls
+``legacy_items.py``      items in the form in which earlier releases forwarded them
+``generated_classes.py`` items whose classes are generated at run time
+``names.py``             the identity of functions that have an explicit cache version
+``tokens.py``            stable names for the tokens of classes, markers and modules
+``sources.py``           the syntax trees of the user's modules
+``packages.py``          the versions of installed packages
+``process.py``           settings, environment variables and monkeypatches
+``declared_files.py``    the files that are listed in ``Cache(files=…)``
+======================== ========================================================================
 """
 
 from map_reduce.fingerprints.fingerprint import (

@@ -294,7 +294,10 @@ class ValueDigester:
         return self._describe_reduced(value)
 
     def _is_module_function(self, method: types.MethodType) -> bool:
-        """Return whether a method is a module-level function such as ``random.randint``."""
+        """Return whether a method is exposed as a module-level function, like ``random.randint``.
+
+        Each worker has its own instance behind such a function.
+        """
         kind = type(method.__self__)
         module = sys.modules.get(kind.__module__)
         return not is_user_class(kind) and getattr(module, method.__name__, None) is method

@@ -1,23 +1,23 @@
 """Pickles the user's objects so that another process can load them.
 
 The script and the workers both run this package. Start with ``pickler.py``, which writes the
-pickles, and ``rebuild.py``, whose functions they call when they are loaded.
+pickles, and ``rebuild.py``, which has the functions that run during unpickling.
 
-This extends cloudpickle with the following rules. ``pickle.loads`` opens all of it.
+The package extends cloudpickle with the following rules. Its pickles load with ``pickle.loads``.
 
-- Objects that a script itself defines (``__main__``, a notebook, a console) cannot be imported, so
-  they are sent **by value**: bytecode, definitions of classes, and the globals that they use. On a
-  node they go into the ``__main__`` module, so that plain pickle finds them by name.
-- The user's other modules are **imported** on the node, from the sources that the client sends
-  before the functions (``shipping/bundle.py``, ``arrival.py``). So their functions and classes are
+- Objects that the script itself defines (in ``__main__``, a notebook or a console) cannot be
+  imported, so they are sent **by value**: bytecode, class definitions, and the globals that they
+  use. On a node they are added to the ``__main__`` module, so that standard pickle finds them.
+- The user's other modules are **imported** on the node, from sources that the client sends before
+  the functions (``shipping/bundle.py``, ``arrival.py``). Their functions and classes are therefore
   sent by name.
-- Items, results and errors can be opened in processes without these modules: for example, another
-  client can read a finished job's results. So objects of the user's modules are sent by name
-  with their definition, which is used if the process has no module of this name and file
-  (``rebuild.find_or_define``).
+- Items, results and errors can be loaded by processes that do not have these modules. For example,
+  another client can read a finished job's results. In such data, the definitions from the user's
+  modules are sent by name and also by value. The value is used if the process has no module with
+  the same name and file (``rebuild.find_or_define``).
 
 ========================== ==================================== ==================================
-pickler                    of ``__main__``                      of the user's other modules
+pickler                    definitions in ``__main__``          definitions in other user modules
 ========================== ==================================== ==================================
 :class:`Pickler`           by value                             by name
 :class:`DataPickler`       by value                             by name, with the definition
@@ -25,15 +25,14 @@ pickler                    of ``__main__``                      of the user's ot
 ``shipping/bundle.py``     by value                             by name, and recorded
 ========================== ==================================== ==================================
 
-``ownership.py`` says which modules are the user's own. ``_legacy.py`` keeps the pickles of earlier
-versions loadable. ``arrays.py`` and ``buffers.py`` let the workers of a node share large arrays.
-``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` serve what workers
-share with the script.
-``django_settings.py`` and ``numba_functions.py`` each know one other package.
-``cloudpickle_internals.py`` has all uses of cloudpickle's private names.
+``ownership.py`` decides which modules are user code. ``map_reduce/_legacy.py`` keeps the pickles of
+earlier releases loadable. ``arrays.py`` and ``buffers.py`` let a node's workers share large arrays.
+``memmaps.py``, ``memmap_references.py``, ``managers.py`` and ``script_files.py`` handle the
+resources that workers share with the script. ``django_settings.py`` and ``numba_functions.py``
+support those two packages. ``cloudpickle_internals.py`` wraps cloudpickle's private API.
 
-The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. A new
-case gets a clear error or an argument, not another rule. Decision 0005 says why.
+The rules for sending state, and the list of settings in ``process_settings.py``, are frozen. Handle
+a new case with a clear error or an argument, not with another rule. Decision 0005 explains why.
 """
 
 from __future__ import annotations
@@ -46,13 +45,13 @@ __all__ = ["PROCESS", "PROTOCOL", "STREAM_PATHS", "dumps"]
 
 
 def dumps(value: object) -> bytes:
-    """Return ``value`` as pickled bytes; in an attempt, for processes without the job's modules.
+    """Pickle ``value``. Inside an attempt, the result is loadable without the job's modules.
 
     Raises:
-        Exception: objects that do not pickle raise many kinds, and a user's own ``__reduce__`` or
+        Exception: unpicklable objects raise many types of errors, and a user's ``__reduce__`` or
             ``__getstate__`` can raise anything.
     """
-    # Late, because most worker processes only load pickles.
+    # Imported lazily, because most worker processes only load pickles.
     from map_reduce.pickling.pickler import DataPickler, Pickler, dump_bytes
 
     is_from_attempt = PROCESS.is_worker or is_in_script()

@@ -70,7 +70,7 @@ def get_global(module: str, name: str) -> Any:
 
 
 class FileCopy(io.StringIO):
-    """A read-only copy of a text file that the script has open. Writes fail, as they'd be lost."""
+    """A read-only copy of a text file that the script has open. Writing raises an error."""
 
     def __init__(self, text: str, position: int, name: str, mode: str) -> None:
         super().__init__(text)
@@ -83,6 +83,7 @@ class FileCopy(io.StringIO):
         return self._mode
 
     def write(self, text: str, /) -> int:
+        # Anything written to the copy would be lost.
         raise io.UnsupportedOperation(
             f"the script opened {self.name!r}, and functions get a read-only copy. To write to the "
             "file, open it inside the function"
