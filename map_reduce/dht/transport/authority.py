@@ -1,12 +1,12 @@
-"""The certificate authority of a cluster, as a folder of keys and certificates.
+"""Manages a cluster's certificate authority (CA), which is a folder of keys and certificates.
 
-    FOLDER/authorities.pem      the authority, followed by the one that it replaces, if any
-    FOLDER/authority-key.pem    its key: with it, anybody can issue certificates
-    FOLDER/NAME/                what is copied to the machine of a node or a client:
+    FOLDER/authorities.pem      the CA certificate, followed by the previous one during a roll-over
+    FOLDER/authority-key.pem    the CA's private key; anyone who has it can issue certificates
+    FOLDER/NAME/                the files to copy to the machine of a node or a client:
         authorities.pem, certificate.pem, key.pem
 
-Folders (mode 700) and key files (600) are closed to other users. Existing files are only
-overwritten on a request to renew them.
+Other users have no access to the folders (mode 700) or the key files (600). Existing files are only
+overwritten when the user asks for a renewal.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 def make_authority(folder: Path) -> None:
-    """Make the authority of a new cluster.
+    """Create the certificate authority for a new cluster.
 
     Raises:
-        ConfigError: there already is one, or the folder cannot be written to.
+        ConfigError: the folder already contains an authority, or is not writable.
     """
     if (folder / AUTHORITY_KEY_NAME).exists() or (folder / AUTHORITIES_NAME).exists():
         raise ConfigError(
@@ -61,12 +61,14 @@ def make_authority(folder: Path) -> None:
 def issue_to(
     folder: Path, name: str, role: Role, hosts: Sequence[str], days: int, *, renew: bool = False
 ) -> Path:
-    """Make the folder of a node or a client. Renewing makes new files for the same hosts, even if
-    the certificate has expired.
+    """Issue a certificate to a node or a client, and return the folder that contains its files.
+
+    With ``renew``, replace the existing files, even if the certificate has expired. The new
+    certificate has the same role and, by default, the same hosts.
 
     Raises:
-        ConfigError: there is no authority; or the folder already exists (not renewing) or does not
-            exist (renewing); or a certificate cannot contain a host or the name.
+        ConfigError: there is no authority, the folder already exists (without ``renew``) or does
+            not exist (with ``renew``), or a host or the name is not valid in a certificate.
     """
     if not NAME.fullmatch(name):
         raise ConfigError(f"{name!r} is not a valid name; use letters, digits, '.', '_' and '-'")
@@ -83,16 +85,17 @@ def issue_to(
     issued = issue(authority, role, name, hosts, days)
     _make_folder(target)
     _write(target / AUTHORITIES_NAME, (folder / AUTHORITIES_NAME).read_bytes())
-    # A node that reads the files between these two writes finds a key that does not fit the
-    # certificate. It then uses the old pair until it reads them again.
+    # A node that reloads the files between these two writes finds a key that does not match the
+    # certificate. It keeps using the old pair until its next reload.
     _write(target / KEY_NAME, issued.key)
     _write(target / CERTIFICATE_NAME, issued.certificate)
     return target
 
 
 def renew_due(folder: Path, within_days: float, days: int) -> list[Path]:
-    """Renew all certificates that end within ``within_days`` or have ended; return their folders.
-    The new ones last ``days``.
+    """Renew all certificates that have expired or will expire within ``within_days``.
+
+    The new certificates are valid for ``days``. Returns their folders.
 
     Raises:
         ConfigError: there is no authority, or a certificate cannot be read.
@@ -115,12 +118,13 @@ def _read_holder(member: Path) -> CertificateHolder:
 
 
 def roll_over(folder: Path) -> list[Path]:
-    """Begin to replace the authority: the new one signs from now on, and both are trusted.
+    """Start rotating the certificate authority.
 
-    Returns the folders whose list of authorities changed, too.
+    The new authority signs all certificates from now on, and both the old and the new one are
+    trusted. Returns the node and client folders whose ``authorities.pem`` was updated.
 
     Raises:
-        ConfigError: there is no authority, or it is already being replaced.
+        ConfigError: there is no authority, or a roll-over is already in progress.
     """
     old = _read_authority_certificates(folder)
     if len(old) > 1:
@@ -137,14 +141,17 @@ def roll_over(folder: Path) -> list[Path]:
 
 
 def finish_roll_over(folder: Path) -> list[Path]:
-    """Trust only the new authority; returns and raises as :func:`roll_over`."""
+    """Finish rotating the certificate authority, so that only the new one is trusted.
+
+    Returns the updated node and client folders. Raises ConfigError if there is no authority.
+    """
     trusted = _read_authority_certificates(folder)[0]
     _write(folder / AUTHORITIES_NAME, trusted)
     return _distribute_authorities(folder, trusted)
 
 
 def find_outdated_folders(folder: Path) -> list[Path]:
-    """Return the folders whose certificates are of an earlier authority."""
+    """Return the folders whose certificates were issued by a previous authority."""
     authority = _read_authority_certificates(folder)[0]
     return [
         member
@@ -154,7 +161,7 @@ def find_outdated_folders(folder: Path) -> list[Path]:
 
 
 def members(folder: Path) -> list[Path]:
-    """Return the folders of nodes and clients."""
+    """Return the certificate folders of all nodes and clients."""
     return sorted(path.parent for path in folder.glob(f"*/{CERTIFICATE_NAME}"))
 
 
@@ -166,7 +173,7 @@ def _distribute_authorities(folder: Path, trusted: bytes) -> list[Path]:
 
 
 def _read_authority_certificates(folder: Path) -> list[bytes]:
-    """Return the certificates of the authorities, each with its last line."""
+    """Return the PEM certificate of each trusted authority, including its END line."""
     path = folder / AUTHORITIES_NAME
     if not path.exists():
         raise ConfigError(f"{folder} has no authority; create one with map-reduce certs init")
@@ -189,7 +196,7 @@ def _make_folder(folder: Path) -> None:
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Write the file in one step, closed to other users."""
+    """Write a file atomically, with permissions for the current user only."""
     try:
         descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".making-")  # mode 600
         with os.fdopen(descriptor, "wb") as file:

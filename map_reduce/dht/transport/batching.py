@@ -1,33 +1,34 @@
-"""Send small requests to peers in batches: orders to nodes, and reports to masters.
+"""Sends small requests to peers in batches: orders to nodes, and reports to masters.
 
-:class:`Outbox` decides which items go together, and when. :class:`BatchSender` has the threads that
-send them, and gives each item its answer.
+:class:`Outbox` decides which items form a batch, and when. :class:`BatchSender` owns the sender
+threads, and passes each item's response to its callback.
 
-For each peer, at most one batch is *in flight*: sent, but not answered. Later messages for the
-peer wait, and go together in the next batch::
+At most one batch per peer is *in flight*, which means sent but still awaiting its response. Further
+items for that peer are queued, and form the next batch::
 
-    put ──▶ waits ──▶ in flight ──▶ answered
+    put ──▶ queued ──▶ in flight ──▶ completed
               ▲            │
-              │            └─ done(peer): the next batch may go
-              └─ withdrawn, as if it had never been put
+              │            └─ done(peer): the next batch can be sent
+              └─ withdrawn, as if it had never been queued
 
-So a message to an idle peer goes at once and alone; there is no timer. The longer answers take,
-the larger batches are, so a busy peer gets fewer requests. (Databases call this group commit.)
+There is no timer, so an item for an idle peer is sent immediately, on its own. The slower a peer
+responds, the larger the batches become, so a busy peer receives fewer requests. Databases call this
+group commit.
 
-- **Order.** Items for a peer are taken in the order in which they were put. A later item can
-  arrive first only if the batch of an earlier one was not answered and is still on its way.
-- **Limits.** A batch has at most ``items_max`` items and ``bytes_max`` bytes; a larger item goes
-  alone. At most ``senders_max`` batches are in flight in total.
-- **Peers do not delay each other.** They take turns, one batch each. A peer that does not answer
-  keeps only one sender busy.
-- **Keys.** An item can be withdrawn by its key while it waits. A new item with the key of a
-  waiting one replaces it.
-- **Answers.** A batch gets one answer per item, in order (:class:`~map_reduce.messages.Answers`).
-  If a peer does not answer a batch item by item, for example because it cannot read it, each item
-  is sent again alone. So a bad item does not affect others, but an item can be carried out twice,
-  as after a broken connection. All items of this module allow that.
-- **A node's messages to itself** do not wait: its own handler answers them at once, in the
-  caller's thread.
+- **Order.** A peer's items are sent in the order in which they were queued. A later item can only
+  overtake an earlier one whose batch got no response and is still in transit.
+- **Limits.** A batch has at most ``items_max`` items and ``bytes_max`` bytes. A larger item is
+  sent on its own. At most ``senders_max`` batches are in flight in total.
+- **Fairness.** Peers are served round-robin, one batch each. An unresponsive peer blocks only one
+  sender.
+- **Keys.** A queued item can be withdrawn by its key. A new item replaces a queued item with the
+  same key.
+- **Responses.** The reply to a batch (:class:`~map_reduce.messages.Answers`) has one response per
+  item, in order. If a peer rejects the batch as a whole, for example because it cannot decode it,
+  each item is resent on its own. A bad item therefore does not affect the others, but an item can
+  be executed twice, just as after a broken connection. All items must be idempotent.
+- **Local delivery.** A node's items for itself are not queued. Its own handler processes them
+  immediately, in the caller's thread.
 """
 
 from __future__ import annotations
@@ -55,13 +56,13 @@ Item = TypeVar("Item")
 P = TypeVar("P", bound=Hashable)
 
 ITEMS_MAX = 128
-"""Items in a batch: a node takes about 0.1 ms for each, and its thread is busy meanwhile."""
+"""Maximum number of items per batch. Each item occupies the receiver's thread for about 0.1 ms."""
 
 BYTES_MAX = 1 << 20
-"""Encoded bytes in a batch of several items; a message can have four times as many."""
+"""Maximum encoded size of a batch with several items. This is a quarter of the message limit."""
 
 SENDERS_MAX = 16
-"""Peers that can each keep a thread waiting. Threads are started as needed."""
+"""Maximum number of sender threads. They start on demand, and each waits for one peer."""
 
 
 class _WaitingItem(msgspec.Struct, Generic[T], frozen=True):
@@ -70,19 +71,19 @@ class _WaitingItem(msgspec.Struct, Generic[T], frozen=True):
 
 
 class PeerBatch(msgspec.Struct, Generic[P, T], frozen=True):
-    """Items that go to a peer together, in the order in which they were put."""
+    """Items that are sent to a peer in one request, in the order in which they were queued."""
 
     peer: P
     items: tuple[T, ...]
 
 
 class Outbox(Generic[P, T]):
-    """Queues items by peer, and decides which of them form the next batch. It has no threads.
+    """Queues items per peer and groups them into batches. It does not use any threads itself.
 
     Args:
-        items_max: items in a batch.
-        bytes_max: bytes in a batch of several items.
-        senders_max: batches that are sent at a time.
+        items_max: maximum number of items per batch.
+        bytes_max: maximum size of a batch with several items.
+        senders_max: maximum number of batches in flight.
     """
 
     def __init__(self, *, items_max: int, bytes_max: int, senders_max: int) -> None:
@@ -90,9 +91,11 @@ class Outbox(Generic[P, T]):
         self._bytes_max = bytes_max
         self._senders_max = senders_max
         self._waiting: dict[P, dict[Hashable, _WaitingItem[T]]] = {}
-        self._ready: dict[P, None] = {}  # peers with waiting items and no batch in flight
+        # The peers that have queued items and no batch in flight, as an ordered set.
+        self._ready: dict[P, None] = {}
         self._in_flight: dict[P, frozenset[Hashable]] = {}
-        self._starting_senders = 0  # senders that are about to take a batch
+        # The number of senders that are about to call take().
+        self._starting_senders = 0
 
     def put(self, peer: P, key: Hashable, item: T, size_bytes: int) -> None:
         self._waiting.setdefault(peer, {})[key] = _WaitingItem(item, size_bytes)
@@ -100,11 +103,11 @@ class Outbox(Generic[P, T]):
             self._ready[peer] = None
 
     def has(self, peer: P, key: Hashable) -> bool:
-        """Whether an item with this key waits or is in flight."""
+        """Return whether an item with this key is queued or in flight."""
         return key in self._waiting.get(peer, ()) or key in self._in_flight.get(peer, ())
 
     def withdraw(self, peer: P, key: Hashable) -> bool:
-        """Forget a waiting item. False if none waits: it is in flight, answered or unknown."""
+        """Remove a queued item. Return False if it is in flight, completed or unknown."""
         waiting = self._waiting.get(peer)
         if waiting is None or waiting.pop(key, None) is None:
             return False
@@ -114,7 +117,10 @@ class Outbox(Generic[P, T]):
         return True
 
     def wants_sender(self) -> bool:
-        """Whether to start one more sender, which then takes a batch. Ask until this is False."""
+        """Return whether the caller should start another sender, which must then call :meth:`take`.
+
+        Call this repeatedly until it returns False.
+        """
         wanted = len(self._ready) > self._starting_senders
         if wanted and self._starting_senders + len(self._in_flight) < self._senders_max:
             self._starting_senders += 1
@@ -122,7 +128,10 @@ class Outbox(Generic[P, T]):
         return False
 
     def take(self) -> PeerBatch[P, T] | None:
-        """A sender's next batch, to be followed by ``done``; None if the sender should end."""
+        """Return the next batch for a sender, or None if the sender should exit.
+
+        After sending a batch, the sender must call :meth:`done`.
+        """
         self._starting_senders -= 1
         peer = next(iter(self._ready), None)
         if peer is None:
@@ -143,33 +152,34 @@ class Outbox(Generic[P, T]):
         return PeerBatch(peer, items)
 
     def done(self, peer: P) -> None:
-        """The peer has answered, or will not; the sender takes the next batch."""
+        """Mark the peer's batch as completed or failed. The sender must then call :meth:`take`."""
         del self._in_flight[peer]
         self._starting_senders += 1
         if peer in self._waiting:
             self._ready[peer] = None
 
     def clear(self) -> None:
-        """Forget all waiting items."""
+        """Discard all queued items."""
         self._waiting.clear()
         self._ready.clear()
 
 
 AnswerCallback = Callable[[Answer | ClusterError], None]
-"""Called with an item's answer or error, from a sender thread or the caller's thread."""
+"""Callback for an item's response or error. It runs in a sender thread or the caller's thread."""
 
 
 class _QueuedRequest(NamedTuple):
-    item: Any  # encoded if it goes to another node
+    # Items for other nodes are already encoded.
+    item: Any
     on_answer: AnswerCallback
 
 
 class BatchSender(Generic[Item]):
-    """Sends items of one kind in batches. Safe to use from many threads.
+    """Sends items of one type to peers in batches. Thread-safe.
 
     Args:
-        envelope: makes the request that contains the items.
-        name: of the threads.
+        envelope: wraps a batch of items in a request message.
+        name: prefix for the names of the sender threads.
     """
 
     def __init__(
@@ -186,12 +196,13 @@ class BatchSender(Generic[Item]):
         )
 
     def put(self, peer: Address, key: Hashable, item: Item, on_answer: AnswerCallback) -> None:
-        """Send the item with the next :meth:`flush`, or at once if the peer is this node."""
+        """Queue an item for the next :meth:`flush`. An item for this node is delivered directly."""
         if peer == self._peers.member.address:
             self._deliver(peer, (_QueuedRequest(item, on_answer),))
             return
         try:
-            encoded = msgspec.msgpack.encode(item)  # once, which also gives its length
+            # Encode the item now, to learn its size. The batch reuses these bytes.
+            encoded = msgspec.msgpack.encode(item)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             on_answer(ProtocolError(f"a {type(item).__name__} cannot be encoded: {error}"))
             return
@@ -201,7 +212,8 @@ class BatchSender(Generic[Item]):
                 self._outbox.put(peer, key, submission, len(encoded))
 
     def flush(self) -> None:
-        """Send the waiting items as soon as their peers have answered earlier batches."""
+        """Start sending the queued items. Each peer's batch waits for that peer's previous
+        reply."""
         with self._lock:
             senders = 0
             while self._outbox.wants_sender():
@@ -210,17 +222,17 @@ class BatchSender(Generic[Item]):
             self._threads.run(self._send)
 
     def has(self, peer: Address, key: Hashable) -> bool:
-        """Whether an item with this key waits to be sent or answered."""
+        """Return whether an item with this key is queued or in flight."""
         with self._lock:
             return self._outbox.has(peer, key)
 
     def withdraw(self, peer: Address, key: Hashable) -> bool:
-        """Cancel a waiting item, which then gets no answer. False if it was sent already."""
+        """Cancel a queued item without calling its callback. Return False if it is not queued."""
         with self._lock:
             return self._outbox.withdraw(peer, key)
 
     def close(self) -> None:
-        """Drop waiting items, and return when all sent ones have been answered."""
+        """Discard the queued items, and wait for the batches in flight to complete."""
         with self._lock:
             self._closed = True
             self._outbox.clear()
@@ -239,7 +251,7 @@ class BatchSender(Generic[Item]):
                     self._outbox.done(batch.peer)
 
     def _deliver(self, peer: Address, submissions: Sequence[_QueuedRequest]) -> None:
-        """Send the items, and give each its answer."""
+        """Send a batch, and pass each item's response to its callback."""
         answers = self._ask(peer, submissions)
         for submission, answer in zip(submissions, answers, strict=True):
             run_logging_errors(partial(submission.on_answer, answer), self._name)
@@ -250,7 +262,9 @@ class BatchSender(Generic[Item]):
         answers: list[Answer | ClusterError] = []
         for submission in submissions:
             if answers and isinstance(answers[-1], Unreachable):
-                answers.append(answers[-1])  # each one would wait as long as the last
+                # Do not contact an unreachable peer again, since each item would wait for the full
+                # timeout.
+                answers.append(answers[-1])
             else:
                 answers += self._ask(peer, (submission,))
         return answers
@@ -258,7 +272,7 @@ class BatchSender(Generic[Item]):
     def _ask(
         self, peer: Address, submissions: Sequence[_QueuedRequest]
     ) -> Sequence[Answer | ClusterError]:
-        """The answer or error for each item."""
+        """Send the items in one request, and return a response or an error for each item."""
         request = self._envelope(tuple(submission.item for submission in submissions))
         try:
             reply = self._peers.request(peer, request, Answers)
@@ -274,20 +288,22 @@ class BatchSender(Generic[Item]):
             return (error,)
         except ClusterError as error:
             return (error,) * len(submissions)
-        except Exception as error:  # our fault: the callers that wait must know it
+        except Exception as error:
+            # This is a bug in the library, but the waiting callers must still be notified.
             log.exception("%s: could not ask %s", self._name, peer)
             problem = f"{peer} was not asked: {type(error).__name__}: {error}"
             return (ClusterError(problem),) * len(submissions)
 
 
 def answer_each(items: Sequence[Item], answer: Callable[[Item], Answer]) -> Answers:
-    """A handler's answer to a batch: a fault in one item does not affect the others."""
+    """Handle each item of a batch separately, so that one exception does not fail the others."""
     return Answers(tuple(_answer_safely(item, answer) for item in items))
 
 
 def _answer_safely(item: Item, answer: Callable[[Item], Answer]) -> Answer:
     try:
         return answer(item)
-    except Exception as error:  # our fault: the other items still get answers
+    except Exception as error:
+        # This is a bug in the library, but the other items must still get their responses.
         log.exception("could not answer a %s", type(item).__name__)
         return No(f"internal error ({type(error).__name__})")

@@ -1,8 +1,9 @@
-"""Create X.509 keys and certificates in memory.
+"""Creates X.509 keys and certificates in memory.
 
-Each certificate has one role, as a URI among its names, with the matching extended key usage: a
-node can be both ends of a TLS connection, a client only the calling end. Keys use the curve
-P-256: every OpenSSL supports it, and a handshake takes about a millisecond.
+Each certificate has one role, which is stored as a URI among its subject alternative names. The
+extended key usage matches the role: a node can be a TLS server or client, whereas a client can only
+be a TLS client. Keys use the P-256 curve, because every OpenSSL version supports it and a handshake
+takes only about a millisecond.
 """
 
 from __future__ import annotations
@@ -32,19 +33,18 @@ except ImportError as error:
 AUTHORITY_DAYS = 3650
 
 BACKDATED = datetime.timedelta(hours=2)
-"""Certificates are valid from this long before they were made, because some machines' clocks are up
-to an hour behind."""
+"""How far new certificates are backdated, because some machines' clocks are up to an hour slow."""
 
 
 class CertificateAndKey(NamedTuple):
-    """A certificate and its private key, in PEM form."""
+    """A certificate and its private key, both in PEM format."""
 
     certificate: bytes
     key: bytes
 
 
 def new_authority(days: int = AUTHORITY_DAYS) -> CertificateAndKey:
-    """Make an authority, which can sign nodes and clients but no further authorities."""
+    """Create a certificate authority that can sign leaf certificates, but not intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name(f"map-reduce authority {secrets.token_hex(4)}")
     builder = _new_builder(name, name, key.public_key(), days, now() - BACKDATED)
@@ -65,13 +65,14 @@ def issue(
     days: int,
     start: datetime.datetime | None = None,
 ) -> CertificateAndKey:
-    """Make the certificate of a node that listens at ``hosts`` (addresses or names), or of a
-    client.
+    """Issue a certificate for a client, or for a node that listens on ``hosts``.
 
-    ``start``: when it becomes valid; by default now.
+    Args:
+        hosts: IP addresses or host names.
+        start: start of the validity period. By default, the certificate is valid immediately.
 
     Raises:
-        ConfigError: a certificate cannot contain one of the hosts.
+        ConfigError: one of the hosts is not valid in a certificate.
     """
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     signing_key = serialization.load_pem_private_key(authority.key, password=None)
@@ -98,7 +99,7 @@ def issue(
 
 
 class CertificateHolder(NamedTuple):
-    """The owner of a certificate, even if it has expired."""
+    """The role, hosts and expiry time of a certificate, which may have expired."""
 
     role: Role
     hosts: list[str]
@@ -106,10 +107,10 @@ class CertificateHolder(NamedTuple):
 
 
 def read_holder(certificate: bytes) -> CertificateHolder:
-    """Read a certificate that was made here, without checking its validity.
+    """Parse a certificate that this module issued, without verifying it.
 
     Raises:
-        ConfigError: this is no such certificate.
+        ConfigError: the data is not a certificate in this module's format.
     """
     try:
         parsed = x509.load_pem_x509_certificate(certificate)
@@ -126,7 +127,7 @@ def read_holder(certificate: bytes) -> CertificateHolder:
 
 
 def is_issued_by(certificate: bytes, authority: bytes) -> bool:
-    """Whether the certificate names this authority as its issuer. No signature is checked."""
+    """Return whether the certificate names the authority as its issuer, ignoring the signature."""
     subject = x509.load_pem_x509_certificate(authority).subject
     return x509.load_pem_x509_certificate(certificate).issuer == subject
 

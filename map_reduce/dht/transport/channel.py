@@ -1,24 +1,24 @@
-"""Exchange Pyro4 frames over one socket: each complete, under a deadline, of a safe kind.
+"""Sends and receives Pyro4 frames over one socket, with deadlines and strict validation.
 
-A frame of Pyro4 is a header of 24 bytes (``Pyro4.message.Message`` packs and checks it),
-annotations, and a body. This module accepts only a small part of what the header allows, and
-refuses the rest *before it reads any byte after the header*:
+A Pyro4 frame consists of a 24-byte header (which ``Pyro4.message.Message`` packs and checks),
+annotations and a body. This module accepts only a small subset of the possible headers, and rejects
+all others *before it reads anything beyond the header*:
 
-    kind          CONNECT, CONNECTOK, CONNECTFAIL, INVOKE, RESULT, PING, as the reader expects
-    flags         none: not batched, one-way, streamed, kept serialized, an exception; compressed
-                  only if both ends have agreed to it
-    serializer    ours, so no other one ever decodes anything
+    type          CONNECT, CONNECTOK, CONNECTFAIL, INVOKE, RESULT or PING, as the reader expects
+    flags         none (no batch, one-way, stream, keep-serialized or exception flag), except for
+                  compression if both ends have enabled it
+    serializer    only our own, so no other serializer ever decodes anything
     annotations   none
-    body          at most as long as the reader expects
+    body          no longer than the reader's limit
 
-Pyro4's timeout applies to each ``recv``, so a peer that sends a byte now and then could block a
-reader for ever. Here, the deadline applies to the whole frame: the remaining time is set before
-each system call.
+Pyro4's timeout applies to each ``recv``, so a peer that trickles bytes could block a reader
+forever. Here, the deadline applies to the whole frame: the socket's timeout is set to the remaining
+time before each system call.
 
-Memory is allocated as bytes arrive, in steps that double, not as the header promises.
+The receive buffer doubles as data is received. It is not allocated from the size in the header.
 
-TLS can run below the frames, from the first one on. :meth:`Channel.cut` and
-:meth:`Channel.is_quiet` then use the socket below it.
+If TLS is used, it starts before the first frame. :meth:`Channel.cut` and :meth:`Channel.is_quiet`
+then bypass TLS and use the underlying socket.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ BODY_BYTES_MAX = MESSAGE_BYTES_MAX + CALL_NAMES_BYTES_MAX
 FIRST_STEP_BYTES = 256 * 1024
 
 JOINED_BYTES_MAX = 16 * 1024
-"""Up to this length, a frame's parts are joined for TLS, which would make a record of each."""
+"""Maximum size of a frame whose parts are concatenated, so that TLS sends a single record."""
 
 DEADLINE_SLACK_S = 0.01
-"""How late a frame's deadline can be noticed."""
+"""Maximum delay in detecting that a frame's deadline has passed."""
 
-_LENGTH_BYTES = 4  # of the original length, with which a compressed body begins
+# A compressed body starts with its uncompressed length, in this many bytes.
+_LENGTH_BYTES = 4
 _HEADER_BYTES = message.Message.header_size
 
 
@@ -60,9 +61,10 @@ class Frame(NamedTuple):
 
 
 class ConnectionLost(ConnectionError):
-    """The peer closed, or reset, the connection.
+    """The peer closed or reset the connection.
 
-    ``midway``: a part of the expected frame had already arrived.
+    Attributes:
+        midway: whether part of the expected frame had already been received.
     """
 
     def __init__(self, reason: str, midway: bool) -> None:
@@ -71,18 +73,20 @@ class ConnectionLost(ConnectionError):
 
 
 class Channel:
-    """One connection. Used by one thread at a time, except :meth:`cut`."""
+    """A connection that carries frames. Apart from :meth:`cut`, it is not thread-safe."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
         self._was_cut = False
-        self._deadline = self._timeout_set_at = 0.0  # of the socket's timeout, and when it was set
+        # The deadline that the socket's current timeout was computed from, and when it was set.
+        self._deadline = self._timeout_set_at = 0.0
         self._allowed_flags = 0
         self._compresses = False
         self._set_options()
 
     def _set_options(self) -> None:
-        if self.sock.family == socket.AF_UNIX:  # to a tunnel
+        # The local socket of an ssh tunnel has no TCP options.
+        if self.sock.family == socket.AF_UNIX:
             return
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -95,12 +99,13 @@ class Channel:
         server_side: bool = False,
         host: str | None = None,
     ) -> None:
-        """Use TLS from here on; a client checks that the other end is ``host``.
+        """Upgrade the connection to TLS. A client verifies that the server's certificate is for
+        ``host``.
 
         Raises:
-            TimeoutError: the handshake did not end before the deadline.
-            ssl.SSLError: the other end does not use TLS, or its certificate is not accepted.
-            ConnectionLost: the connection is gone.
+            TimeoutError: the handshake did not complete before the deadline.
+            ssl.SSLError: the peer does not use TLS, or its certificate was rejected.
+            ConnectionLost: the connection was closed.
         """
         try:
             self._set_deadline(deadline, "the TLS handshake")
@@ -112,21 +117,24 @@ class Channel:
             )
             self.sock = wrapped
             self._deadline = 0.0
-            if self._was_cut:  # just when the old socket object was taken apart
+            # A concurrent cut() has no effect while wrap_socket() is detaching the old socket
+            # object, so check for it here.
+            if self._was_cut:
                 raise ConnectionLost("closed by this process", midway=False)
             self._set_deadline(deadline, "the TLS handshake")
             wrapped.do_handshake()
         except (TimeoutError, ssl.SSLError, ConnectionLost):
             raise
-        except (OSError, ValueError) as error:  # ValueError: the connection ended early
+        except (OSError, ValueError) as error:
+            # The ssl module can raise ValueError if the connection was closed early.
             raise ConnectionLost(f"the TLS handshake: {error}", midway=False) from error
 
     def next_byte(self, deadline: float) -> bytes:
         """Return the next byte without consuming it.
 
         Raises:
-            TimeoutError: nothing came before the deadline.
-            ConnectionLost: the connection is gone.
+            TimeoutError: no data was received before the deadline.
+            ConnectionLost: the connection was closed.
         """
         self._set_deadline(deadline, "receiving")
         try:
@@ -140,17 +148,20 @@ class Channel:
         return byte
 
     def enable_compression(self, *, sends: bool) -> None:
-        """Accept compressed frames from here on. With ``sends``, compress those that shrink.
+        """Start accepting compressed frames. With ``sends``, also compress outgoing frames that
+        shrink.
 
-        That is for the link of a script, whose functions, and the items and results of whose
-        loops, are in no compressed block.
+        This is meant for a script's connections. They carry its functions and the items and results
+        of its loops, none of which are stored in compressed blocks.
         """
         self._allowed_flags = message.FLAGS_COMPRESSED
         self._compresses = sends
 
     def certificate(self) -> dict[str, Any] | None:
-        """The other end's certificate, once :meth:`encrypt` has checked it; None if OpenSSL accepts
-        it but cannot read its names."""
+        """Return the peer's certificate, which :meth:`encrypt` has verified.
+
+        Returns None without TLS, or if OpenSSL accepted the certificate but cannot parse its names.
+        """
         try:
             return self.sock.getpeercert() if isinstance(self.sock, ssl.SSLSocket) else None
         except (ssl.SSLError, ValueError):
@@ -159,11 +170,12 @@ class Channel:
     def send(
         self, kind: int, sequence: int, head: bytes, body: bytes | memoryview, deadline: float
     ) -> int:
-        """Send one frame, whose body is ``head + body``; return its size after compression.
+        """Send one frame with the body ``head + body``, and return the body's size after
+        compression.
 
         Raises:
-            TimeoutError: the peer did not take it all before the deadline.
-            ConnectionLost: the connection is gone.
+            TimeoutError: the frame could not be sent completely before the deadline.
+            ConnectionLost: the connection was closed.
         """
         flags = 0
         if self._compresses and (compressed := compress(head + body)):
@@ -197,15 +209,15 @@ class Channel:
         frame_s_max: float | None = None,
         body_bytes_max: int = BODY_BYTES_MAX,
     ) -> Frame:
-        """Wait for one frame.
+        """Receive one frame.
 
-        Its first byte must come before the deadline; so must its last byte, or, if ``frame_s_max``
-        is given, within that time after the first.
+        The first byte must be received before the deadline. The last byte must be received within
+        ``frame_s_max`` of the first if that is given, and otherwise before the deadline too.
 
         Raises:
-            TimeoutError: the frame was late.
-            ConnectionLost: the connection is gone.
-            ProtocolError: the frame is of another kind; nothing after its header was read.
+            TimeoutError: the frame was not received in time.
+            ConnectionLost: the connection was closed.
+            ProtocolError: the header is not acceptable. Nothing beyond the header was read.
         """
         header = bytearray(_HEADER_BYTES)
         first = self._receive_some(memoryview(header), deadline, midway=False)
@@ -235,10 +247,10 @@ class Channel:
         return Frame(frame.type, frame.seq, body)
 
     def frame_begins(self) -> None:
-        """Called between a frame's first byte and the rest, for subclasses that count frames."""
+        """Hook for subclasses, called as soon as the first byte of a frame has been received."""
 
     def is_quiet(self) -> bool:
-        """Whether the other end keeps the connection open and has sent nothing unexpected."""
+        """Return whether the connection is still open and the peer has sent no unexpected data."""
         if isinstance(self.sock, ssl.SSLSocket) and self.sock.pending():
             return False
         self._deadline = 0.0
@@ -253,18 +265,19 @@ class Channel:
 
     @property
     def was_cut(self) -> bool:
-        """Whether this end has ended the connection."""
+        """Whether the connection was shut down locally."""
         return self._was_cut
 
     def cut(self) -> None:
-        """End the connection now; a thread that waits in it gets :class:`ConnectionLost`."""
+        """Shut down the connection. A thread that is blocked on it gets :class:`ConnectionLost`."""
         self._was_cut = True
-        with contextlib.suppress(OSError):  # already gone
-            # Not by SSLSocket's method, after which the connection would continue unencrypted.
+        # The shutdown fails if the socket is already disconnected.
+        with contextlib.suppress(OSError):
+            # Bypass SSLSocket.shutdown(), after which the socket would continue unencrypted.
             socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End the connection and free its socket."""
+        """Shut down the connection and close its socket."""
         self.cut()
         self.sock.close()
 
@@ -299,7 +312,8 @@ class Channel:
         now = time.monotonic()
         if deadline <= now:
             raise TimeoutError(f"{activity}: time limit reached")
-        # Each change is a system call, which TLS would repeat for each 16 KiB.
+        # Setting the timeout costs a system call, and TLS would need one for every 16 KiB. So keep
+        # a timeout that was set very recently.
         if deadline != self._deadline or now > self._timeout_set_at + DEADLINE_SLACK_S:
             self._deadline = deadline
             self._timeout_set_at = now

@@ -1,4 +1,4 @@
-"""The clock of real nodes; the simulators have their own."""
+"""Provides the clock for real nodes. The simulators use a virtual clock instead."""
 
 from __future__ import annotations
 

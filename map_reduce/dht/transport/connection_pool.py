@@ -1,22 +1,23 @@
-"""Open connections to peers, and keep them for later calls.
+"""Opens connections to peers, and pools them for later calls.
 
-One caller uses a connection at a time, and then it is kept for the next one. At most
-``idle_connections_max`` are kept, the most recently used ones, and none longer than ``idle_s_max``,
-which is shorter than the answering side waits. A kept connection is checked before it is used
-again: one system call shows whether the peer has ended it.
+A connection is used by one caller at a time, and then returned to the pool. The pool keeps the
+``idle_connections_max`` most recently used connections, for at most ``idle_s_max``, which is
+shorter than the server's idle timeout. Before a connection is reused, one system call checks
+whether the peer has closed it.
 
-Each kept connection holds a thread of the peer. If every node kept one to every other, threads
-would grow with the ring. So a node keeps only ``lasting_max`` of them for the full time, and the
-rest for ``SURPLUS_IDLE_S_MAX``.
+Each pooled connection occupies a thread on the peer. If every node stayed connected to every other
+node, the number of threads would grow with the ring. So a node keeps only ``lasting_max``
+connections for the full idle timeout, and closes the rest after ``SURPLUS_IDLE_S_MAX``.
 
-A peer that accepts a connection but does not greet in time is overloaded or frozen. More
-connections would only add to its load, and each would be given up before it is of use. So one
-thread makes a *patient greeting*, which can take ``GREETING_S_MAX``, and its connection is kept.
-Meanwhile callers open no connection to that peer: they wait for the greeting, each until its own
-deadline. If the peer's process ends, the system resets the connection, and they go on at once.
+A peer that accepts a connection but does not complete the handshake in time is overloaded or
+frozen. More connections would only add to its load, and each would time out before it became
+usable. So a single thread performs a *background handshake*, with the longer timeout
+``GREETING_S_MAX``, and adds the connection to the pool. In the meantime, callers open no
+connections to that peer. They wait for the handshake instead, each until its own deadline. If the
+peer's process exits, the OS resets the connection, and the callers continue immediately.
 
-A connection belongs to the process that made it. After a fork, the child closes its copies without
-ending the connections, because the parent still uses them.
+A connection belongs to the process that opened it. After a fork, the child closes its file
+descriptors without shutting down the connections, because the parent still uses them.
 """
 
 from __future__ import annotations
@@ -54,38 +55,46 @@ log = logging.getLogger("map_reduce.transport")
 _REPLY_OR_PING = (message.MSG_RESULT, message.MSG_PING)
 _CALL_HEAD = call_head(OBJECT_ID, METHOD)
 PEERS_REMEMBERED_MAX = 4096
-CONNECTION_S_MAX = 3600.0  # then it is replaced, so that current certificates are used
+# Older connections are replaced, so that renewed certificates take effect.
+CONNECTION_S_MAX = 3600.0
 
 SURPLUS_IDLE_S_MAX = 10.0
-"""Long enough that the stages of a job, or jobs in a row, do not repeat their TLS handshakes."""
+"""Idle timeout for the connections beyond ``lasting_max``.
+
+It is long enough that consecutive stages or jobs do not have to repeat their TLS handshakes.
+"""
 
 PATIENT_CONNECT_S_MAX = 1.0
-"""The time to connect for a patient greeting. The system of a slow peer accepts at once."""
+"""Connect timeout for a background handshake. Even a slow peer's kernel accepts immediately."""
 
 UNANSWERED_MAX, UNANSWERED_BYTES_MAX = 128, 2 << 20
-"""Requests of a series that are under way. Two pieces of a block fill the window of ssh, and more
-would only delay other requests on a slow network."""
+"""Maximum number and total size of pipelined requests that are awaiting their replies.
+
+Two chunks of a block fill ssh's window, and more would only delay other requests on a slow network.
+"""
 
 
 class Connection(Channel):
-    """A connection to a daemon. ``welcome`` is the daemon's answer to the greeting."""
+    """A client connection to a daemon. ``welcome`` is the daemon's final handshake message."""
 
     def __init__(self, address: Address, sock: socket.socket) -> None:
         super().__init__(sock)
         self.address = address
         self.opened_at = self.used_at = time.monotonic()
-        self._sent = self._answered = 0  # counts of requests
+        # The number of requests sent and replies received so far.
+        self._sent = self._answered = 0
         self.welcome = ""
 
     def ask(self, data: bytes, deadline: float, hold_s: float = 0.0) -> memoryview:
         """Send an encoded request and return the encoded reply.
 
         Args:
-            hold_s: how much longer the peer may hold the answer, while it sends signs of life.
+            hold_s: how much longer the peer can delay its reply to a long poll, provided that it
+                sends heartbeats.
 
         Raises:
-            TimeoutError, ConnectionLost: as the channel does. The connection cannot be used again.
-            ProtocolError: the answer is no reply.
+            TimeoutError, ConnectionLost: the channel failed. The connection cannot be reused.
+            ProtocolError: the received frame is not a valid reply.
         """
         silence_s_max = deadline - time.monotonic() + SIGN_OF_LIFE_S if hold_s else 0.0
         self.post(data, deadline)
@@ -94,14 +103,16 @@ class Connection(Channel):
     def ask_series(
         self, requests: Sequence[Request], goes_on: Callable[[Message], bool], timeout_s: float
     ) -> list[Message]:
-        """See ``Transport.call_series``. Raises as :meth:`ask`.
+        """Send pipelined requests, and return their replies. See ``Transport.call_series``.
 
         The peer reads a request only after it has sent the previous reply. So either the requests
-        or the replies must be small, or each end would wait for the other to read.
+        or the replies must be small, or both ends would block on writing. Raises the same errors as
+        :meth:`ask`.
         """
         unsent = deque(requests)
         replies = []
-        sizes: deque[int] = deque()  # of the unanswered requests
+        # The sizes of the requests that are still awaiting their replies.
+        sizes: deque[int] = deque()
         while unsent or sizes:
             if unsent and len(sizes) < UNANSWERED_MAX and sum(sizes) < UNANSWERED_BYTES_MAX:
                 data = wire.encode_request(unsent.popleft())
@@ -114,16 +125,21 @@ class Connection(Channel):
         return replies
 
     def post(self, data: bytes, deadline: float) -> int:
-        """Send an encoded request, and return its size on the network; :meth:`read_reply` must
-        follow. Raises as :meth:`ask`."""
+        """Send an encoded request without waiting for the reply, and return its size on the wire.
+
+        The caller must call :meth:`read_reply` later. Raises the same errors as :meth:`ask`.
+        """
         self._sent += 1
         return self.send(message.MSG_INVOKE, self._sent & 0xFFFF, _CALL_HEAD, data, deadline)
 
     def read_reply(
         self, deadline: float, hold_s: float = 0.0, silence_s_max: float = 0.0
     ) -> memoryview:
-        """Return the encoded reply to the oldest posted request. With ``silence_s_max``, signs of
-        life can come before it. Raises as :meth:`ask`."""
+        """Return the encoded reply to the oldest outstanding request.
+
+        With ``silence_s_max``, heartbeats can precede the reply. Raises the same errors as
+        :meth:`ask`.
+        """
         if silence_s_max:
             frame = self._receive_held(deadline + hold_s, silence_s_max)
         else:
@@ -144,33 +160,35 @@ class Connection(Channel):
 
 
 class Dialer(Protocol):
-    """Makes the sockets of a pool."""
+    """Opens the sockets for a connection pool."""
 
     def dial(self, address: Address, deadline: float) -> AbstractContextManager[socket.socket]:
-        """Give a socket to the address, which the caller closes. The greeting takes place within
-        the context, so that a dialer can tell why it has failed.
+        """Return a context manager that provides a connected socket, which the caller must close.
+
+        The handshake runs inside the context, so that the dialer can diagnose why it failed.
 
         Raises:
-            NotConnected: the time is up.
-            OSError: there is no connection; ConnectionRefusedError only if nothing listens there.
+            NotConnected: the deadline has passed.
+            OSError: connecting failed. ConnectionRefusedError means that nothing is listening.
         """
 
     def close(self) -> None:
-        """Free what the dialer holds."""
+        """Release the dialer's resources."""
 
 
 class _PatientGreeting:
-    """The thread that greets a slow peer."""
+    """A handshake with a slow peer, which runs in a background thread."""
 
     def __init__(self, greet: Callable[[], None], address: Address) -> None:
         name = f"map-reduce greeting of {address}"
         self.thread = threading.Thread(target=greet, name=name, daemon=True)
         self.ended = threading.Event()
-        self.is_wanted = True  # whether a caller has come since the last try began
+        # Whether a caller has needed the connection since the last attempt started.
+        self.is_wanted = True
 
 
 class ConnectionPool:
-    """Connections by peer address. Safe to use from many threads."""
+    """A pool of connections, looked up by peer address. Thread-safe."""
 
     def __init__(
         self,
@@ -200,7 +218,10 @@ class ConnectionPool:
         self._closed = False
 
     def take(self, address: Address) -> Connection | None:
-        """An open idle connection to the address, or None. Return it by ``give`` or ``drop``."""
+        """Check out an open idle connection to the address, or return None if there is none.
+
+        The caller must pass the connection to :meth:`give` or :meth:`drop` afterwards.
+        """
         self._reset_after_fork()
         while True:
             with self._lock:
@@ -218,13 +239,15 @@ class ConnectionPool:
             self.drop(connection)
 
     def open(self, address: Address, plane: str, deadline: float) -> Connection:
-        """A new connection to the daemon called ``plane``. Return it by ``give`` or ``drop``.
+        """Open a new connection to the daemon named ``plane``.
+
+        The caller must pass the connection to :meth:`give` or :meth:`drop` afterwards.
 
         Raises:
-            TimeoutError: not connected and greeted before the deadline.
-            OSError: no process listens there, or the connection ended.
-            NotTrusted, GreetingRefused: the handshake failed (``handshake.py``).
-            ProtocolError: the process that listens there does not use our protocol.
+            TimeoutError: connecting and the handshake did not complete before the deadline.
+            OSError: nothing is listening at the address, or the connection was closed.
+            NotTrusted, GreetingRefused: the handshake failed (see ``handshake.py``).
+            ProtocolError: the listening process does not speak our protocol.
         """
         self._reset_after_fork()
         if greeted := self._await_patient_greeting(address, deadline):
@@ -237,7 +260,11 @@ class ConnectionPool:
                 raise
 
     def _await_patient_greeting(self, address: Address, deadline: float) -> Connection | None:
-        """Its connection; None if there is none, or another caller has taken it."""
+        """Wait for a background handshake with the peer, and return the resulting connection.
+
+        Returns None if no such handshake is running, if it failed, or if another caller took the
+        connection.
+        """
         with self._lock:
             greeting = self._greetings.get(address)
             if greeting is None:
@@ -260,7 +287,8 @@ class ConnectionPool:
                 self._greetings[address] = greeting
 
     def _greet_patiently(self, address: Address, plane: str) -> None:
-        """Greet until the peer answers or is gone, or no caller wants it any more."""
+        """Retry the handshake until it succeeds, the peer is gone, or no caller needs it
+        anymore."""
         with self._lock:
             greeting = self._greetings[address]
         try:
@@ -273,7 +301,8 @@ class ConnectionPool:
                         return
                     except TimeoutError as error:
                         log.debug("%s has still not greeted: %s", address, error)
-        except (OSError, MapReduceError) as error:  # the callers meet it themselves
+        except (OSError, MapReduceError) as error:
+            # The waiting callers get the same error when they connect themselves.
             log.debug("%s cannot be greeted: %s", address, error)
         finally:
             with self._lock:
@@ -294,13 +323,14 @@ class ConnectionPool:
                 is_direct = connection.sock.family in (socket.AF_INET, socket.AF_INET6)
                 is_local = is_direct and address.is_loopback
                 connection.enable_compression(sends=self.compresses and not is_local)
-        except BaseException:  # this is the only place that can free the socket
+        except BaseException:
+            # The caller never receives the connection, so it must be closed here.
             self.drop(connection)
             raise
         return connection
 
     def give(self, connection: Connection) -> None:
-        """Keep a connection that can be used again."""
+        """Return a reusable connection to the pool."""
         with self._lock:
             self._busy.discard(connection)
             if not self._closed:
@@ -323,7 +353,8 @@ class ConnectionPool:
                 self._idle.pop(number).close()
 
     def remember(self, peer: Address, plane: BulkPlane) -> None:
-        """Note the place of a peer's bulk daemon; only the latest notes are kept."""
+        """Cache the port and name of a peer's bulk daemon, evicting the oldest entry if
+        necessary."""
         with self._lock:
             self._planes.pop(peer, None)
             self._planes[peer] = plane
@@ -331,18 +362,19 @@ class ConnectionPool:
                 del self._planes[next(iter(self._planes))]
 
     def forget(self, peer: Address) -> None:
-        """Undo :meth:`remember`."""
+        """Remove a peer's bulk daemon from the cache."""
         with self._lock:
             self._planes.pop(peer, None)
 
     def bulk_plane(self, peer: Address) -> BulkPlane | None:
-        """The place of a peer's bulk daemon, as its control daemon last reported it."""
+        """Return the port and name of a peer's bulk daemon, as last reported by its control
+        daemon."""
         self._reset_after_fork()
         with self._lock:
             return self._planes.get(peer)
 
     def close(self) -> None:
-        """Close idle connections, cut those in use, and open no new ones."""
+        """Close idle connections, shut down those in use, and stop opening new ones."""
         self._reset_after_fork()
         with self._lock:
             self._closed = True
@@ -372,14 +404,18 @@ class ConnectionPool:
         inherited = [*self._idle.values(), *self._busy]
         self._reset()
         for connection in inherited:
-            connection.sock.close()  # not cut: the parent uses it
+            # Close only the file descriptor. A shutdown would break the parent's connection too.
+            connection.sock.close()
 
 
 _POOLS: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
 
 
 def _close_inherited() -> None:
-    """Nodes must see the connections of a script end with it, and not with its last fork."""
+    """Close the connections that a forked child has inherited.
+
+    Otherwise, nodes would not see a script's connections close until its last child had exited.
+    """
     for pool in [*_POOLS]:
         pool._reset_after_fork()
 
@@ -394,8 +430,10 @@ class NotConnected(TimeoutError):
 
 
 def _connect_socket(sock: socket.socket, endpoint: tuple[str, int], deadline: float) -> None:
-    """Connect, even if this process is so busy that it has missed the deadline: whether the other
-    end accepts tells a busy node from one that is gone."""
+    """Connect the socket, even if this process is so busy that the deadline has already passed.
+
+    Whether the connection is accepted distinguishes a busy node from a dead one.
+    """
     sock.settimeout(max(CONNECT_S_MIN, deadline - time.monotonic()))
     try:
         sock.connect(endpoint)
@@ -407,14 +445,15 @@ def _connect_socket(sock: socket.socket, endpoint: tuple[str, int], deadline: fl
 
 
 def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.socket:
-    """A connected socket. Raises OSError, and NotConnected if the time is up."""
+    """Return a socket connected to the address. Raises OSError, or NotConnected on a timeout."""
     failed: OSError | None = None
     for host in resolver.addresses(address.host, deadline):
         sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         try:
             _connect_socket(sock, (host, address.port), deadline)
+            # TCP can connect a socket to itself if nothing listens on the local port.
             if sock.getsockname() == sock.getpeername():
-                raise ConnectionRefusedError("no program listens there")  # it connected to itself
+                raise ConnectionRefusedError("no program listens there")
         except OSError as error:
             sock.close()
             if isinstance(error, TimeoutError):
@@ -426,7 +465,7 @@ def _connect(address: Address, resolver: Resolver, deadline: float) -> socket.so
 
 
 class DirectDialer:
-    """The ``Dialer`` that connects by TCP."""
+    """A ``Dialer`` that connects directly over TCP."""
 
     def __init__(self) -> None:
         self._resolver = Resolver()
@@ -438,11 +477,11 @@ class DirectDialer:
         return nullcontext(self.connect(address, deadline))
 
     def close(self) -> None:
-        """It holds nothing."""
+        """Do nothing, because this dialer holds no resources."""
 
 
 class PyroPostedRequest:
-    """A request that was sent on a pooled connection; it implements ``transport.Posted``."""
+    """A request on a pooled connection that awaits its reply. Implements ``transport.Posted``."""
 
     def __init__(
         self, pool: ConnectionPool, connection: Connection, peer: Address, deadline: float
@@ -453,7 +492,7 @@ class PyroPostedRequest:
         self._connection = connection
 
     def send(self, data: bytes) -> bool:
-        """Send the encoded request. False if the connection has ended."""
+        """Send the encoded request. Return False if the connection was lost."""
         try:
             self._connection.post(data, self.deadline)
         except OSError:
@@ -482,5 +521,5 @@ class PyroPostedRequest:
         return reply
 
     def drop(self) -> None:
-        """Give the reply up, and close the connection."""
+        """Discard the reply and close the connection."""
         self._pool.drop(self._connection)

@@ -1,23 +1,24 @@
-"""Load the credentials with which a process proves that it belongs to a cluster.
+"""Loads the credentials with which a process proves that it belongs to a cluster.
 
-**A token** is 256 random bits that only one user of a machine can read. It is never sent; both ends
-prove by a keyed hash that they have it. It works on loopback only.
+**A token** is 256 random bits that only one user of a machine can read. It is never sent. Instead,
+both ends prove with an HMAC that they know it. Tokens only work on loopback.
 
-**Certificates** are a folder of three files, in PEM form:
+**Certificates** are a folder with three PEM files:
 
-    authorities.pem    the trusted authority of the cluster; two, while one replaces the other
+    authorities.pem    the cluster's trusted certificate authority, or two during a roll-over
     certificate.pem    this process's certificate, with its role and, for a node, its hosts
-    key.pem            the private key for that, which no other user may read
+    key.pem            the certificate's private key, which other users must not be able to read
 
-The files are read again when they change, so they can be renewed while the node runs. Existing
-connections stay; new ones use the new files. If these cannot be used, the error is logged and the
-old ones stay in use.
+The files are reloaded when they change, so they can be renewed while the node is running. Existing
+connections stay open, and new connections use the new files. If the new files are invalid, the
+error is logged and the old certificates remain in use.
 
-Before new files are used, they are tested by a handshake with this process itself, in memory. So an
-expired or foreign certificate is an error when the node starts, not at its first neighbour.
+Before new files are used, the process tests them in an in-memory handshake with itself. An expired
+or foreign certificate therefore fails when the node starts, not when it first contacts a neighbour.
 
-The role is a URI among the certificate's names, ``urn:map-reduce:role:node``. A client's extended
-key usage also forbids it to be a TLS server.
+The role is a URI among the certificate's subject alternative names, such as
+``urn:map-reduce:role:node``. In addition, a client's extended key usage prevents it from acting as
+a TLS server.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ _CLOCK = "(or this machine's clock is wrong)"
 
 _RENEW = "renew it with map-reduce certs issue NAME --renew"
 
+# Explanations for OpenSSL's certificate verification errors, by X509_V_ERR_* code.
 _REASONS = {
     9: f"the certificate is not valid yet {_CLOCK}",
     10: f"the certificate has expired {_CLOCK}; {_RENEW}",
@@ -66,6 +68,7 @@ _REASONS = {
     64: f"the certificate is for another address; {_RENEW} with --host",
 }
 
+# Explanations for the TLS alerts that a peer can send.
 _ALERTS = {
     "ALERT_CERTIFICATE_REQUIRED": "it requires a certificate, and none was sent",
     "ALERT_UNKNOWN_CA": f"it does not have our authority in its {AUTHORITIES_NAME}",
@@ -75,11 +78,12 @@ _ALERTS = {
     "ALERT_PROTOCOL_VERSION": "it does not speak TLS 1.3",
 }
 
+# The OpenSSL errors that indicate a peer that does not speak TLS.
 _WITHOUT_TLS = ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "HTTP_REQUEST")
 
 
 class Token:
-    """The secret that one user's processes share. It does not show in logs and tracebacks."""
+    """The secret that one user's processes share. It is hidden from logs and tracebacks."""
 
     __slots__ = ("secret",)
 
@@ -92,7 +96,8 @@ class Token:
         return "Token(…)"
 
     def check_listening(self, address: Address) -> None:
-        """Raise ConfigError if a node with only a token may not listen there."""
+        """Raise ConfigError unless the address is on loopback, the only network that a token
+        covers."""
         if not address.is_loopback:
             raise ConfigError(
                 f"cannot listen on {address}: without certificates a node listens on loopback "
@@ -106,21 +111,22 @@ class Token:
 
 
 class LoadedCertificates(NamedTuple):
-    """The TLS contexts made from a folder of certificates, and the identity that they prove."""
+    """The TLS contexts loaded from a certificate folder, and the identity that they prove."""
 
     own: Caller
     expires: str
-    expires_at_s: float  # since 1970
+    expires_at_s: float  # Unix time
     server: ssl.SSLContext
     client: ssl.SSLContext
-    ends_at_s: float  # the same, or earlier if the authority that signed it ends earlier
+    # The effective expiry time, which is earlier if the issuing authority expires first.
+    ends_at_s: float
 
 
 class Certificates:
-    """A process's folder of certificates, reloaded when it changes. Safe to use from many threads.
+    """A process's certificate folder, which is reloaded when its files change. Thread-safe.
 
     Raises:
-        ConfigError: the files cannot be used; the text says which, and why.
+        ConfigError: a file is missing or invalid. The message names the file and the problem.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -134,7 +140,7 @@ class Certificates:
 
     @property
     def loaded(self) -> LoadedCertificates:
-        """The current certificates, or the last ones that could be used."""
+        """The current certificates. If the files have become invalid, the last valid version."""
         stamp = _stamp_files(self.folder)
         with self._lock:
             if stamp != self._stamp:
@@ -151,7 +157,7 @@ class Certificates:
             return self._loaded
 
     def check_listening(self, address: Address) -> None:
-        """Raise ConfigError if the certificate does not allow a node to listen there."""
+        """Raise ConfigError unless the certificate allows a node to listen on this address."""
         own = self.loaded.own
         if own.role is not Role.NODE:
             raise ConfigError(
@@ -175,21 +181,22 @@ Credentials = Token | Certificates
 
 
 def _stamp_files(folder: Path) -> tuple[tuple[int, int, int] | None, ...]:
-    """A value that changes if one of the files does."""
+    """Return a value that changes whenever one of the certificate files changes."""
     stamps: list[tuple[int, int, int] | None] = []
     for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME):
         try:
             status = os.stat(folder / name)
-        except OSError:  # being replaced, or missing: load() reports it
+        except OSError:
+            # The file is missing or is being replaced. load() reports the error.
             stamps.append(None)
         else:
-            # Archives restore the time of the last change of the contents, in whole seconds.
+            # Use ctime instead of mtime, because archives restore the mtime, in whole seconds.
             stamps.append((status.st_ctime_ns, status.st_size, status.st_ino))
     return tuple(stamps)
 
 
 def load(folder: Path) -> LoadedCertificates:
-    """Read and test the files in the folder. Raises ConfigError."""
+    """Load and verify the files in a certificate folder. Raises ConfigError if they are invalid."""
     authorities, certificate, key = (
         folder / name for name in (AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME)
     )
@@ -198,9 +205,9 @@ def load(folder: Path) -> LoadedCertificates:
     server = _make_context(ssl.PROTOCOL_TLS_SERVER, authorities, certificate, key)
     client = _make_context(ssl.PROTOCOL_TLS_CLIENT, authorities, certificate, key)
     client.hostname_checks_common_name = False
-    server.num_tickets = (
-        0  # each connection has a full handshake, and no ticket arrives unexpectedly
-    )
+    # Without session tickets, each connection does a full handshake, and no ticket shows up later
+    # as unexpected data.
+    server.num_tickets = 0
     own = _verify_own_certificate(server, certificate, key)
     caller = identify_caller(own)
     if caller is None:
@@ -216,7 +223,7 @@ def load(folder: Path) -> LoadedCertificates:
 
 
 def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) -> float:
-    """The latest end of the authorities that may have signed it, in seconds since 1970."""
+    """Return the latest expiry time of the certificate's possible issuers, as Unix time."""
     authorities: list[dict[str, Any]] = context.get_ca_certs()
     return max(
         float(ssl.cert_time_to_seconds(str(authority["notAfter"])))
@@ -226,7 +233,8 @@ def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) ->
 
 
 def identify_caller(certificate: dict[str, Any] | None) -> Caller | None:
-    """The holder of a certificate from ``getpeercert``; None if it names no role."""
+    """Return the identity in a certificate from ``getpeercert``, or None if it has no valid
+    role."""
     names = (certificate or {}).get("subjectAltName", ())
     roles = [value[len(ROLE_URI) :] for kind, value in names if value.startswith(ROLE_URI)]
     if len(roles) != 1 or roles[0] not in [role.value for role in Role]:
@@ -239,16 +247,17 @@ def identify_caller(certificate: dict[str, Any] | None) -> Caller | None:
 
 
 def common_name(certificate: dict[str, Any]) -> str:
-    """The holder's name in a certificate from ``getpeercert``, or ""."""
+    """Return the common name in a certificate from ``getpeercert``, or "" if it has none."""
     subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
     return str(subject.get("commonName", ""))
 
 
 def check_file(path: Path, *, private: bool) -> None:
-    """Raise ConfigError if a file cannot be read, or is private and others can read it.
+    """Raise ConfigError if a file is unreadable, or if it is private but other users can access it.
 
-    A private file must belong to this user and be closed to all others. It can also belong to root
-    and be readable by this user's group, as containers and services mount them.
+    A private file must be owned by the current user, with no permissions for anyone else. It can
+    also be owned by root and readable by this user's group, which is how containers and service
+    managers mount secrets.
     """
     try:
         with open(path, "rb") as file:
@@ -276,7 +285,7 @@ def check_file(path: Path, *, private: bool) -> None:
 
 
 def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path) -> ssl.SSLContext:
-    """A TLS 1.3 context: both ends need a certificate of exactly these authorities."""
+    """Create a TLS 1.3 context that requires a peer certificate from one of these authorities."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
@@ -302,19 +311,20 @@ def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path
 
 
 def _no_password() -> str:
-    """OpenSSL calls this if a key is encrypted; otherwise it would ask on the terminal."""
+    """Return an empty password, so that OpenSSL does not prompt for that of an encrypted key."""
     return ""
 
 
 def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path) -> dict[str, Any]:
-    """This process's certificate, checked against its own authorities.
+    """Verify this process's certificate against its own trusted authorities, and return it.
 
     Raises:
-        ConfigError: they reject it.
+        ConfigError: the verification failed.
     """
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
-    client.verify_mode = ssl.CERT_NONE  # only the other direction is tested
+    # Only the server's verification of the client is being tested.
+    client.verify_mode = ssl.CERT_NONE
     client.load_cert_chain(certificate, key, password=_no_password)
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
@@ -338,26 +348,27 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
 
 
 def explain_rejection(error: ssl.SSLCertVerificationError) -> str:
-    """A message for people: why a certificate was not accepted here."""
+    """Return a human-readable reason why this process rejected a certificate."""
     return _REASONS.get(error.verify_code, f"the certificate is not valid: {error.verify_message}")
 
 
 def explain_handshake_error(error: OSError) -> str:
-    """A message for people: why a handshake failed, or what the other end sent instead."""
+    """Return a human-readable reason why a TLS handshake failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return explain_rejection(error)
     reason = getattr(error, "reason", None) or ""
     for alert, meaning in _ALERTS.items():
         if reason.endswith(alert):
             return meaning
-    is_closed = isinstance(error, ssl.SSLZeroReturnError)  # how Python 3.11.2 reports an EOF
+    # Python 3.11.2 reports an unexpected EOF as SSLZeroReturnError.
+    is_closed = isinstance(error, ssl.SSLZeroReturnError)
     if is_closed or reason in _WITHOUT_TLS:
         return "it does not speak TLS: it runs without certificates, or is another program"
     return reason or str(error)
 
 
 def describe(folder: Path) -> str:
-    """Return a line for each authority, and for each certificate in the folder and below it.
+    """Return one line for each authority, and for each certificate in the folder or its subfolders.
 
     Raises:
         ConfigError: the folder contains no certificates.

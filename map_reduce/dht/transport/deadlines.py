@@ -1,20 +1,21 @@
-"""Lengthen request timeouts while machines are overloaded.
+"""Extends request timeouts while machines are overloaded.
 
-``request_timeout_s`` is the limit for a request if no machine
-is overloaded. A process that shares its processor with a hundred others, or its interpreter with a
-hundred threads, answers late, and reads answers late. Such a delay must not count as a failure.
+``request_timeout_s`` is the request timeout when no machine is overloaded. A process that shares
+its CPU with a hundred others, or its interpreter with a hundred threads, is slow both to respond
+and to read responses. Such delays must not count as failures.
 
-A node has loops that know when they wanted to continue, and each notes how late it was
-(:class:`LoadAllowance`). The node gives other nodes a multiple of this as extra time, because an
-answer passes several threads. This also determines how long its masters' leases must be. A client
-has no such loops, and asks nodes that can be busier than itself. So it measures its requests
-(:class:`ResponseTimeAllowance`), as TCP does for its packets (RFC 6298): silences in a row double
-the next deadline, and answers bring it down again. A single silence among answers changes nothing,
-because one node may have frozen.
+A node's periodic threads know when they should have woken up, and record their scheduling delay
+(:class:`LoadAllowance`). The node adds a multiple of this delay to its timeouts, because a response
+passes through several threads. The same delay determines how long its masters' leases must be.
 
-A job's master hears from all nodes, so it can be overloaded while they are not. A request that is
-given up costs it a new connection and the same request again. So nodes also lengthen the timeout
-for each master that answers late (:class:`SlowPeerAllowance`).
+A client has no periodic threads, and the nodes that it calls can be busier than it is. So it
+measures its response times (:class:`ResponseTimeAllowance`), as TCP does for packets (RFC 6298).
+Consecutive timeouts double the next timeout, and responses reduce it again. An isolated timeout
+changes nothing, because a single node may have frozen.
+
+A job's master receives requests from all nodes, so it can be overloaded when they are not. Each
+abandoned request costs it a new connection and a retry. So nodes also extend the timeout for each
+master that responds slowly (:class:`SlowPeerAllowance`).
 """
 
 from __future__ import annotations
@@ -27,34 +28,31 @@ from map_reduce.messages.identifiers import Address
 from map_reduce.messages.timeouts import TASKS_SILENT_S
 
 ALLOWANCE_S_MAX = 10.0
-"""The most seconds that are added to a timeout."""
+"""Maximum number of seconds that are added to a timeout."""
 
 
 class TimeoutAllowance(Protocol):
-    """Decides how much is added to the timeout of the next request."""
+    """A policy that decides how much to extend the timeout of the next request."""
 
     @property
     def allowance_s(self) -> float:
-        """The extra time that a request can take."""
+        """The number of seconds to add to a request's timeout."""
 
     def answered(self, took_s: float) -> None:
-        """A request was answered after this time."""
+        """Record that a request got its response after ``took_s`` seconds."""
 
     def silent(self, waited_s: float) -> None:
-        """A request was not answered within this time."""
+        """Record that a request timed out after ``waited_s`` seconds."""
 
 
 class LoadAllowance:
-    """Lengthens request timeouts while this node's own threads wake late.
-
-    Safe to use from many threads.
-    """
+    """Extends request timeouts while this node's own threads wake up late. Thread-safe."""
 
     WAITS_PER_REQUEST = 8
-    """How often threads wait to be scheduled, on both sides, until a request is answered."""
+    """Number of times that a request waits for a thread to be scheduled, counting both sides."""
 
     DELAY_S_MIN = 0.02
-    """A shorter delay is no sign of load: on any machine, threads wake some milliseconds late."""
+    """Minimum delay that indicates load. Even on an idle machine, threads wake up a few ms late."""
 
     DECAY_S = 5.0
     """A measured delay decays linearly to zero over this time."""
@@ -66,7 +64,7 @@ class LoadAllowance:
         self._noted_s = clock.now_s()
 
     def note(self, late_s: float) -> None:
-        """A thread woke this much later than it wanted to."""
+        """Record that a thread woke up ``late_s`` seconds later than scheduled."""
         with self._lock:
             now_s = self._clock.now_s()
             if late_s >= self._decayed_delay_s(now_s):
@@ -87,17 +85,20 @@ class LoadAllowance:
         return self._delay_s * max(0.0, 1 - (now_s - self._noted_s) / self.DECAY_S)
 
     def answered(self, took_s: float) -> None:
-        """Do nothing: the times of others say little about this node."""
+        """Do nothing, because other nodes' response times say little about this node's load."""
 
     def silent(self, waited_s: float) -> None:
-        """Do nothing: one frozen node must not slow down the rest."""
+        """Do nothing, because one frozen node must not extend the timeouts for all others."""
 
 
 class SlowPeerAllowance:
-    """Lengthens the timeouts for single peers that answer late. Safe to use from many threads."""
+    """Extends the request timeouts of individual peers that respond slowly. Thread-safe."""
 
     EXTRA_S_MAX = TASKS_SILENT_S / 2
-    """A node that waits for one master must still be heard by the others in time."""
+    """Maximum extension of a timeout.
+
+    A node that is waiting for one slow master must still report to the other masters in time.
+    """
 
     PEERS_MAX = 100
 
@@ -108,7 +109,8 @@ class SlowPeerAllowance:
         return self._extra_s.get(peer, 0.0)
 
     def answered(self, peer: Address, took_s: float) -> None:
-        """Allow four times as long as this answer took, or nearly as long as before."""
+        """Set the peer's extension to four times this response time, but reduce it by 10 % at
+        most."""
         extra_s = min(max(4 * took_s, 0.9 * self.allowance_s(peer)), self.EXTRA_S_MAX)
         if extra_s < 4 * LoadAllowance.DELAY_S_MIN:
             self._extra_s.pop(peer, None)
@@ -119,28 +121,29 @@ class SlowPeerAllowance:
         self._set(peer, min(2 * waited_s, self.EXTRA_S_MAX))
 
     def _set(self, peer: Address, extra_s: float) -> None:
-        if len(self._extra_s) >= self.PEERS_MAX:  # most of them have ended long ago
+        # Start over when the table is full. Most of these peers exited long ago.
+        if len(self._extra_s) >= self.PEERS_MAX:
             self._extra_s.clear()
         self._extra_s[peer] = extra_s
 
 
 class ResponseTimeAllowance:
-    """Lengthens a client's request timeouts while nodes answer slowly.
-
-    Safe to use from many threads.
-    """
+    """Extends a client's request timeouts while nodes respond slowly. Thread-safe."""
 
     AVERAGE_MULTIPLE = 8
-    """A client waits this many times as long as answers usually take. A request that needs a new
-    connection takes four or five round trips."""
+    """A client's timeout, as a multiple of the average response time.
+
+    A request that needs a new connection takes four or five round trips.
+    """
 
     WEIGHT = 0.25
-    """The weight of the latest answer in the average."""
+    """Weight of the latest response time in the moving average."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._average_s = 0.0
-        self._silences = 0  # since the last answer
+        # The number of timeouts since the last response.
+        self._silences = 0
 
     @property
     def allowance_s(self) -> float:

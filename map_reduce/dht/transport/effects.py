@@ -1,7 +1,8 @@
-"""Defines the effects that all protocols yield to ask other nodes or to wait.
+"""Defines the effects that all protocols yield to query other nodes or to wait.
 
 A *procedure* is a part of a protocol, written as a generator that never blocks. It yields an
-*effect*, a value that says what has to be done, and is sent the result or thrown the error::
+*effect*, which is a value that describes an I/O operation. The operation's result is then sent into
+the generator, or its exception is thrown into it::
 
     def stabilize(self) -> Procedure[None]:
         try:
@@ -9,13 +10,14 @@ A *procedure* is a part of a protocol, written as a generator that never blocks.
         except Unreachable:
             ...
 
-A *driver* executes the effects: on a node with threads and a transport, in the simulators in
-virtual time. So the simulators run the same code as a node. Blocks, records and jobs add effects of
-their own (``dht/blocks/effects.py``, ``dht/records/effects.py``, ``scheduling/effects.py``).
+A *driver* executes the effects. A real node's driver uses threads and a transport, and a
+simulator's driver uses virtual time, so the simulators run the same code as a node. Blocks, records
+and jobs define further effects (``dht/blocks/effects.py``, ``dht/records/effects.py``,
+``scheduling/effects.py``).
 
-The code between two yields is atomic: the driver prevents all other access to the state. The
-published proof of the ring and the simulator use the same granularity. A driver executes one effect
-of a procedure at a time, and holds no lock meanwhile.
+The code between two yields is atomic, because the driver prevents all other access to the state.
+The published correctness proof of the ring and the simulator assume the same granularity. A driver
+executes a procedure's effects one at a time, and holds no lock while it does so.
 """
 
 from __future__ import annotations
@@ -35,16 +37,17 @@ E = TypeVar("E")
 F = TypeVar("F")
 
 NOT_SHARED: AbstractContextManager[object] = nullcontext()
-"""Stands in for the lock of state that no other code uses."""
+"""A no-op lock, for state that is not shared with other code."""
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """Send ``message`` to ``peer``, and resume with the reply.
+    """An effect that sends ``message`` to ``peer``, and resumes the procedure with the reply.
 
-    Raises Unreachable if no reply comes in time, and NotListening if the peer's process has ended.
+    Raises Unreachable on a timeout, and NotListening if the peer's process has exited.
 
     Attributes:
-        kinds: if not empty, a reply of any other kind raises the error of :func:`refusal`.
+        kinds: the expected reply types. Unless this is empty, a reply of any other type raises the
+            error that :func:`refusal` returns.
     """
 
     peer: Member | Address
@@ -56,26 +59,28 @@ class Ask(msgspec.Struct, frozen=True):
         return self.peer.address if isinstance(self.peer, Member) else self.peer
 
     def accepts(self, reply: object) -> bool:
-        """Whether the procedure is resumed with this reply, and not with an error."""
+        """Return whether the reply has an expected type. Otherwise, the procedure gets an error."""
         return not self.kinds or isinstance(reply, self.kinds)
 
 
 def never_enough(replies: dict[Any, Message]) -> bool:
-    """Keep waiting until all peers have answered or the time is over."""
+    """Return False, so that :class:`AskAll` waits for all replies or for its timeout."""
     return False
 
 
 class AskAll(NamedTuple):
-    """Send each peer its message, all at the same time, and resume with the replies by peer.
+    """An effect that sends messages to several peers concurrently, and returns the replies by peer.
 
-    The procedure resumes as soon as the replies are enough, all peers have answered, or the time is
-    over. Peers that did not answer are missing from the replies, so no error is ever raised. Later
-    replies are dropped; messages that were sent are not taken back.
+    The procedure resumes as soon as there are enough replies, all peers have replied, or the
+    timeout expires. Peers that did not reply are omitted from the result, so this effect never
+    raises an error. Late replies are discarded, and messages that were already sent are not
+    cancelled.
 
     Attributes:
         messages: the message for each peer, which is a Member or a Replica.
-        timeout_s: how long to wait; None means the driver's time for one request.
-        enough: returns whether the replies so far suffice. It is quick and changes nothing.
+        timeout_s: how long to wait. None means the driver's request timeout.
+        enough: returns whether the replies so far suffice. It must be fast and have no side
+            effects.
     """
 
     messages: Mapping[Any, Message]
@@ -84,25 +89,28 @@ class AskAll(NamedTuple):
 
 
 class WakeEvent(Protocol):
-    """Ends a :class:`Sleep` early. A ``threading.Event`` is one."""
+    """An event that interrupts a :class:`Sleep`, such as a ``threading.Event``."""
 
     def wait(self, timeout: float) -> bool: ...
 
 
 class Sleep(NamedTuple):
-    """Resume after ``seconds``. On a real node, resume as soon as ``until`` is set."""
+    """An effect that waits for ``seconds``. On a real node, setting ``until`` interrupts the
+    wait."""
 
     seconds: float
     until: WakeEvent | None = None
 
 
 Procedure = Generator[Ask, Message, T]
-"""A procedure that only asks one peer at a time."""
+"""A procedure whose only effect is a request to a single peer."""
 
 
 def refusal(ask: Ask, reply: Message) -> ClusterError:
-    """Return the error for a reply of a kind that the asker cannot use: Refused for No and Busy,
-    and ProtocolError for one that makes no sense."""
+    """Return the exception for a reply of an unexpected type.
+
+    No and Busy become Refused. Any other type becomes ProtocolError.
+    """
     request = type(ask.message).__name__
     if isinstance(reply, No):
         return Refused(f"{ask.address} refused {request}: {reply.reason}")
@@ -116,9 +124,10 @@ def translated(
     translate: Callable[[E], Generator[F, Any, object]],
     atomically: AbstractContextManager[object] = NOT_SHARED,
 ) -> Generator[F, Any, T]:
-    """Run a procedure to its end, replacing each of its effects by those that ``translate`` yields.
+    """Run a procedure to completion, replacing each effect with those that ``translate`` yields.
 
-    This is ``peers.perform`` for a caller that is itself a procedure of another driver.
+    This is the equivalent of ``peers.perform`` for a caller that is itself a procedure, under
+    another driver.
     """
     reply: object = None
     error: Exception | None = None
@@ -133,5 +142,6 @@ def translated(
         error = None
         try:
             reply = yield from translate(effect)
-        except Exception as failure:  # noqa: BLE001  # the procedure handles it
+        except Exception as failure:  # noqa: BLE001
+            # The exception is thrown into the procedure on the next iteration.
             error = failure

@@ -1,14 +1,14 @@
-"""Encodes the body of a Pyro4 frame in a format from which no object can be unpickled.
+"""Encodes the body of a Pyro4 frame in a format that cannot deserialize objects.
 
-Pyro4's serializers rebuild objects. With bytes from a stranger, that can run code (pickle), crash
-the interpreter (marshal), connect to the stranger (a Proxy in any of them) or fill the memory.
-So a frame here holds one of only three kinds of values, none of which contain others:
+Pyro4's serializers reconstruct objects. With untrusted input, that can execute code (pickle), crash
+the interpreter (marshal), connect back to the attacker (a Proxy in any format) or exhaust memory.
+So a frame body holds one of only three kinds of flat values:
 
     c <object> LF <method> LF <bytes>     a call with one argument
     b <bytes>                             a result
-    h <text>                              a greeting, or why one was refused
+    h <text>                              a handshake message, or the reason for a rejection
 
-Pyro4's own serializers are never asked, whichever exist in this process.
+Pyro4's own serializers are never called, regardless of which ones are available in this process.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from __future__ import annotations
 from map_reduce.errors import ProtocolError
 
 SERIALIZER_ID = 77
-"""Not used by Pyro4, whose serializers are 1 to 8."""
+"""The id of our frame format. It cannot clash with Pyro4's serializers, which use 1 to 8."""
 
 GREETING_BYTES_MAX = 512
 CALL_NAMES_BYTES_MAX = 64
@@ -27,12 +27,13 @@ GREETING_HEAD = b"h"
 
 
 def call_head(obj: str, method: str) -> bytes:
-    """The bytes before the argument of a call."""
+    """Return the bytes that precede the argument in a call frame."""
     return f"c{obj}\n{method}\n".encode()
 
 
 def read_call(body: bytes | bytearray) -> tuple[str, str, memoryview]:
-    """The object, the method and the argument of a call. Raises ProtocolError if it is none."""
+    """Parse a call frame into object, method and argument. Raises ProtocolError if it is
+    invalid."""
     names = bytes(body[:CALL_NAMES_BYTES_MAX]).split(b"\n", 2)
     if len(names) != 3 or names[0][:1] != b"c":
         raise ProtocolError("the frame holds no call")
@@ -41,14 +42,14 @@ def read_call(body: bytes | bytearray) -> tuple[str, str, memoryview]:
 
 
 def read_result(body: bytes | bytearray) -> memoryview:
-    """The bytes of a result. Raises ProtocolError if it is none."""
+    """Return the payload of a result frame. Raises ProtocolError for any other frame."""
     if body[:1] != RESULT_HEAD:
         raise ProtocolError("the frame holds no result")
     return memoryview(body)[1:]
 
 
 def read_greeting(body: bytes | bytearray) -> str:
-    """The text of a greeting. Raises ProtocolError if it is none."""
+    """Return the text of a handshake frame. Raises ProtocolError for any other frame."""
     if body[:1] != GREETING_HEAD:
         raise ProtocolError("the frame holds no greeting")
     return _ascii(bytes(body[1:]))

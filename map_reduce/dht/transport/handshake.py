@@ -1,11 +1,12 @@
-"""Exchange the first messages on a connection, by which both ends identify each other.
+"""Implements the handshake, in which both ends of a new connection authenticate each other.
 
-A node has two daemons. The control daemon is at the node's address, and its greeting says where
-the other one is. The bulk daemon has its own port, and a caller must greet it with the number
-that it drew when it began to listen. So a caller that sends or requests pieces of blocks cannot
-reach another node that got the port after a restart. Both daemons want the same proof.
+A node has two daemons. The control daemon listens on the node's address, and its handshake
+announces the port of the bulk daemon. A caller of the bulk daemon must present the random instance
+name that this daemon generated when it started listening. This ensures that chunks of blocks are
+never exchanged with another node that took over the port after a restart. Both daemons require the
+same authentication.
 
-With certificates, the proof is the TLS handshake that comes before:
+With certificates, a TLS handshake authenticates both ends first:
 
     caller                              control daemon             bulk daemon
       ◀═ TLS 1.3, both certificates ═════▶
@@ -15,19 +16,19 @@ With certificates, the proof is the TLS handshake that comes before:
       ── "map-reduce/9 7f3a…" ──────────────────────────────────────▶
       ◀─ "map-reduce/9" ─────────────────────────────────────────────
 
-A token needs a challenge in both directions. Each end draws a nonce, and proves that it has the
-token by an HMAC-SHA256 over the greeting, both nonces, the daemon's address and port as
-each end sees them, and the name of the speaker:
+A token requires mutual challenge-response authentication. Each end generates a nonce, and proves
+that it knows the token with an HMAC-SHA256. The HMAC covers the first message, both nonces, the
+daemon's address and port as each end sees them, and the sender's role:
 
       ── "map-reduce/9 control NONCE" ───▶
-      ◀─ "map-reduce/9 NONCE PROOF" ──────   and from now on the caller trusts the daemon
-      ── PROOF ──────────────────────────▶   and the daemon the caller
+      ◀─ "map-reduce/9 NONCE PROOF" ──────   now the caller trusts the daemon
+      ── PROOF ──────────────────────────▶   now the daemon trusts the caller
       ◀─ "map-reduce/9 bulk 4711 7f3a…" ──
 
-The nonces prevent a proof from being used twice, and the speaker's name prevents it from being
-sent back. The address protects against a process that took over a node's old port: it cannot
-pass all messages on to a node and use the caller's proof there. Later messages are not
-encrypted, so tokens are for loopback, where only the system sees them.
+The nonces prevent replay attacks, and the sender's role prevents reflection attacks. The address
+prevents relay attacks: a process that has taken over a node's old port cannot forward the messages
+to a real node and use the caller's proof there. Later messages are not encrypted, so tokens are
+restricted to loopback, where only the OS can see the traffic.
 """
 
 from __future__ import annotations
@@ -61,22 +62,23 @@ from map_reduce.errors import NotTrusted, ProtocolError
 from map_reduce.messages.identifiers import Address
 
 CONTROL = "control"
-"""The name of a node's control daemon in greetings."""
+"""The name that identifies a node's control daemon in the handshake."""
 
 NONCE_CHARACTERS = 32
 
 PYRO4_TAG = b"PYRO"
-"""The first bytes of each frame. A TLS handshake begins with another byte."""
+"""The first bytes of every Pyro4 frame. A TLS handshake starts with a different byte."""
 
 _TOKEN_HOLDER = Caller(Role.NODE, "of this user")
 
 
 class GreetingRefused(ConnectionError):
-    """Another daemon listens there, or it refuses this caller."""
+    """The handshake reached a different daemon than expected, or the daemon rejected this
+    caller."""
 
 
 class OtherProtocol(GreetingRefused):
-    """A node of an incompatible version listens there."""
+    """The node at this address uses an incompatible protocol version."""
 
     def __init__(self, protocol: int, version: str) -> None:
         super().__init__(f"the node runs {describe_mismatch(protocol, version)}")
@@ -84,7 +86,7 @@ class OtherProtocol(GreetingRefused):
 
 
 class CallerRejected(ConnectionError):
-    """The caller has not proved that it belongs here. ``hint`` can be sent to it."""
+    """The caller failed to authenticate. ``hint`` is an explanation that is safe to send to it."""
 
     def __init__(self, hint: str) -> None:
         super().__init__(hint)
@@ -92,7 +94,7 @@ class CallerRejected(ConnectionError):
 
 
 class BulkPlane(NamedTuple):
-    """The port and the instance name of a node's bulk daemon, from the greeting."""
+    """The port and instance name of a node's bulk daemon, as announced in the handshake."""
 
     port: int
     instance: str
@@ -101,12 +103,12 @@ class BulkPlane(NamedTuple):
         return f"{PROTOCOL} bulk {self.port} {self.instance}"
 
     def at(self, peer: Address) -> Address:
-        """The bulk daemon's address, from the control daemon's."""
+        """Return the bulk daemon's address, given the control daemon's address."""
         return Address(peer.host, self.port)
 
     @classmethod
     def parse(cls, text: object) -> BulkPlane:
-        """Raises ProtocolError if the text is not a control daemon's answer."""
+        """Parse a control daemon's welcome message. Raises ProtocolError if it is invalid."""
         words = text.split(" ") if isinstance(text, str) else []
         if len(words) == 4 and words[:2] == [PROTOCOL, "bulk"]:
             port, instance = words[2:]
@@ -118,11 +120,13 @@ class BulkPlane(NamedTuple):
 def authenticate_caller(
     channel: Channel, credentials: Credentials, plane: str, deadline: float
 ) -> Caller:
-    """Identify the caller that has connected to the daemon called ``plane``.
+    """Perform the server side of the handshake for the daemon named ``plane``.
+
+    Returns the caller's identity.
 
     Raises:
-        Rejected: the caller did not prove that it belongs here.
-        TimeoutError, ConnectionError, ProtocolError: as the channel does.
+        CallerRejected: the caller failed to authenticate.
+        TimeoutError, ConnectionError, ProtocolError: the channel failed.
     """
     if isinstance(credentials, Certificates):
         return _authenticate_by_certificate(channel, credentials, plane, deadline)
@@ -145,14 +149,16 @@ def authenticate_caller(
 def _authenticate_by_certificate(
     channel: Channel, certificates: Certificates, plane: str, deadline: float
 ) -> Caller:
-    if channel.next_byte(deadline) == PYRO4_TAG[:1]:  # a caller without certificates
+    # A caller without certificates starts with a plain Pyro4 frame instead of TLS.
+    if channel.next_byte(deadline) == PYRO4_TAG[:1]:
         receive_text(channel, (message.MSG_CONNECT,), deadline)
         raise CallerRejected(
             "this node requires certificates: set MR_CERTS_FOLDER to your certificate folder"
         )
     try:
         channel.encrypt(certificates.loaded.server, deadline, server_side=True)
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # a busy node lets many wait
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
+        # This is not a failed authentication: on a busy node, many callers time out and disconnect.
         raise ConnectionLost("the caller gave up", midway=False) from error
     except ssl.SSLError as error:
         raise CallerRejected(explain_handshake_error(error)) from error
@@ -165,7 +171,10 @@ def _authenticate_by_certificate(
 
 
 def _check_hello(hello: str, plane: str, words_max: int) -> str:
-    """The third word of a hello, or "". Raises Rejected if it is meant for another daemon."""
+    """Validate the caller's first message, and return its nonce, or "" if it has none.
+
+    Raises CallerRejected if the message is for another protocol or another daemon.
+    """
     words = hello.split(" ")
     if words[0] != PROTOCOL or len(words) > words_max:
         raise CallerRejected(REFUSAL)
@@ -177,12 +186,14 @@ def _check_hello(hello: str, plane: str, words_max: int) -> str:
 def greet_daemon(
     channel: Channel, credentials: Credentials, address: Address, plane: str, deadline: float
 ) -> str:
-    """Greet the daemon called ``plane`` at ``address``, and return its welcome.
+    """Perform the client side of the handshake with the daemon named ``plane`` at ``address``.
+
+    Returns the daemon's welcome message.
 
     Raises:
-        NotTrusted: one of the two ends does not accept the other's proof.
-        GreetingRefused: another daemon listens there, by its own account.
-        TimeoutError, ConnectionError, ProtocolError: as the channel does.
+        NotTrusted: one end does not accept the other's credentials.
+        GreetingRefused: the daemon reports that it is not the requested one.
+        TimeoutError, ConnectionError, ProtocolError: the channel failed.
     """
     try:
         if isinstance(credentials, Certificates):
@@ -206,7 +217,8 @@ def _introduce_by_certificate(
     node = identify_caller(channel.certificate())
     if node is None or node.role is not Role.NODE:
         raise NotTrusted(f"{address}: its certificate does not belong to a node")
-    with contextlib.suppress(ConnectionLost):  # the reason can still be received
+    # If the daemon has already closed the connection, the next read can still receive its reason.
+    with contextlib.suppress(ConnectionLost):
         send_text(channel, message.MSG_CONNECT, f"{PROTOCOL} {plane}", deadline)
 
 
@@ -245,17 +257,17 @@ def _receive_welcome(channel: Channel, deadline: float) -> str:
 
 
 def send_text(channel: Channel, kind: int, text: str, deadline: float) -> None:
-    """Send a frame of the greeting."""
+    """Send one handshake message."""
     channel.send(kind, 0, GREETING_HEAD, text.encode(), deadline)
 
 
 def receive_text(channel: Channel, kinds: tuple[int, ...], deadline: float) -> str:
-    """Receive a frame of the greeting. Raises as the channel does."""
+    """Receive one handshake message. Raises the same errors as ``Channel.receive``."""
     return read_greeting(channel.receive(kinds, deadline, body_bytes_max=GREETING_BYTES_MAX).body)
 
 
 def _format_endpoint(name: tuple[object, ...]) -> str:
-    """A socket's address in a form that is equal at both ends."""
+    """Format a socket address so that both ends of the connection get the same string."""
     return f"{name[0]} {name[1]}"
 
 

@@ -1,9 +1,9 @@
-"""Run calls in threads, with a limit for each peer. The calls to one peer are a *lane*.
+"""Runs calls in threads, with a queue and a concurrency limit for each peer.
 
-Slow calls of a lane delay only that lane, as long as there are more threads than one lane may
-use. If no thread is free, lanes take turns; within a lane, calls run in the order in which they
-came. A call can ask to be called again. It then goes to the end of its lane, so long and short
-work take turns as well.
+Slow calls delay only their own peer's queue, as long as there are more threads than one peer can
+use. If no thread is free, the peers are served round-robin, and each peer's calls run in FIFO
+order. A call can request to run again. It then goes to the back of its queue, so that long work is
+interleaved with short work.
 """
 
 from __future__ import annotations
@@ -17,16 +17,17 @@ from map_reduce.dht.transport.threads import DaemonThreadPool, run_logging_error
 from map_reduce.messages.identifiers import Address
 
 LaneCall = Callable[[], bool]
-"""Returns whether to call it again, after the calls that wait in its lane."""
+"""A queued call. It returns True to run again after the peer's other queued calls."""
 
 
 class LaneExecutor:
-    """Runs calls by lane. Safe to use from many threads.
+    """Runs calls in a thread pool, with a queue and a concurrency limit per peer. Thread-safe.
 
     Args:
-        name: of the threads, which are started as needed.
-        per_lane_max: returns at once how many calls of a lane can run at a time. It is asked before
-            each call; a higher limit takes effect when the next call of any lane ends.
+        name: prefix for the names of the threads, which are started on demand.
+        per_lane_max: returns the maximum number of concurrent calls for a peer, without blocking.
+            It is evaluated before each call. A higher limit takes effect as soon as any call
+            finishes.
     """
 
     def __init__(
@@ -39,7 +40,8 @@ class LaneExecutor:
         self._lock = threading.Lock()
         self._running: dict[Address, int] = {}
         self._running_total = 0
-        self._waiting: dict[Address, deque[LaneCall]] = {}  # in the order of the lanes' turns
+        # The queues, in round-robin order.
+        self._waiting: dict[Address, deque[LaneCall]] = {}
         self._closed = False
 
     def run(self, lane: Address, call: LaneCall) -> None:
@@ -57,7 +59,7 @@ class LaneExecutor:
             return len(self._waiting.get(lane, ()))
 
     def close(self) -> None:
-        """Drop waiting calls, and return when the running ones have ended."""
+        """Discard the queued calls, and wait for the running calls to finish."""
         with self._lock:
             self._closed = True
             self._waiting.clear()
@@ -79,7 +81,8 @@ class LaneExecutor:
                 self._threads.run(partial(self._work, *further))
 
     def _call_once(self, call: LaneCall) -> bool:
-        results: list[bool] = []  # empty if the call raises
+        # The list stays empty if the call raises an exception.
+        results: list[bool] = []
         run_logging_errors(lambda: results.append(call()), self._name)
         return results == [True]
 

@@ -1,4 +1,4 @@
-"""Send requests to other nodes, and turn their refusals into errors."""
+"""Sends requests to other nodes, and converts their rejections into exceptions."""
 
 from __future__ import annotations
 
@@ -31,29 +31,29 @@ B = TypeVar("B", bound=Message)
 C = TypeVar("C", bound=Message)
 
 _SLOW_REQUESTS: tuple[type[Message], ...] = (*BULK, *HELD)
-"""The time for their answers does not show how busy a node is."""
+"""Bulk requests and long polls, whose response times do not reflect a node's load."""
 
 _TO_MASTERS = (ReportAttempts, AttemptsRunning)
-"""All nodes of a job send these to its master, and repeat them until it answers."""
+"""Requests that all nodes of a job send to its master, and retry until it responds."""
 
 SLOW_ANSWER_S = 1.0
-"""No network explains an answer that takes longer."""
+"""Response time above which network latency cannot explain the delay."""
 
 SILENT_MAX = 100
-"""How many silent peers are remembered."""
+"""Maximum number of unresponsive peers to track."""
 
 
 class Peers:
-    """Sends the requests of a node or a client, and remembers which peers did not answer.
+    """Sends the requests of a node or a client, and tracks which peers are unresponsive.
 
     Args:
-        cluster_id: "" for a client and for a node that has not joined yet.
-        me: the node itself; None for a client.
-        handler: answers a node's requests to itself, or a client's requests to the node in its own
-            process. It runs in the asking thread without the transport, so it needs no deadline.
-        here: the address for which ``handler`` answers; by default that of ``me``.
-        timeout_s: default timeout of a request if no node is busy.
-        deadlines: gives extra time if nodes are busy.
+        cluster_id: the cluster's id, or "" for a client or a node that has not joined yet.
+        me: the local node, or None for a client.
+        handler: handles a node's requests to itself, or a client's requests to its embedded node.
+            It runs in the calling thread and bypasses the transport, so it needs no deadline.
+        here: the address that ``handler`` serves. Defaults to the address of ``me``.
+        timeout_s: the default request timeout when no node is overloaded.
+        deadlines: the policy that extends timeouts under load.
     """
 
     def __init__(
@@ -75,16 +75,16 @@ class Peers:
         self.cluster_id = cluster_id
         self.me = me
         self.silences = 0
-        """Requests that a peer did not answer in time although it may be running."""
+        """Number of requests that got no reply in time from a peer that may still be running."""
         self.overdue_at_s = -math.inf
-        """When a peer that had accepted the connection last failed to answer in time."""
+        """Monotonic time of the last timeout on a connection that the peer had accepted."""
         self.slow_answer_at_s = -math.inf
-        """When a simple request was last answered after more than ``SLOW_ANSWER_S``."""
+        """Monotonic time at which a control request last took longer than ``SLOW_ANSWER_S``."""
         self._silent: set[Address] = set()
         self._slow_masters = SlowPeerAllowance()
 
     def for_cluster(self, cluster_id: str) -> Peers:
-        """A client's Peers with the same transport, for nodes of one cluster only."""
+        """Return a client's Peers that shares this transport, but talks to only one cluster."""
         return Peers(
             self._transport,
             timeout_s=self.timeout_s,
@@ -95,7 +95,7 @@ class Peers:
         )
 
     def with_timeout(self, timeout_s: float) -> Peers:
-        """A client's Peers with the same transport, which wait this long for every answer."""
+        """Return a client's Peers that shares this transport, but uses a fixed timeout."""
         return Peers(
             self._transport,
             timeout_s=timeout_s,
@@ -105,7 +105,7 @@ class Peers:
         )
 
     def cut_off(self) -> None:
-        """Stop asking the node in this process, which is being closed: it is then Unreachable."""
+        """Make all further requests to the embedded node raise Unreachable, as it is closing."""
 
         def refuse(request: Request) -> Message:
             raise Unreachable(f"{self._here}: this node was closed")
@@ -114,25 +114,27 @@ class Peers:
 
     @property
     def allowance_s(self) -> float:
-        """Extra time for answers while nodes are busy; otherwise 0."""
+        """The number of seconds currently added to timeouts. It is 0 unless nodes are
+        overloaded."""
         return 0.0 if self._deadlines is None else self._deadlines.allowance_s
 
     def is_silent(self, peer: Address) -> bool:
-        """Whether a peer did not answer the latest request. It can be frozen, or cut off."""
+        """Return whether the last request to a peer got no reply. It may be frozen or
+        partitioned."""
         return peer in self._silent
 
     @property
     def member(self) -> Member:
-        """The node itself."""
+        """The local node's identity in the ring."""
         assert self.me is not None, "only a node can be a member of the ring"
         return self.me
 
     def send(self, peer: Address, message: Message, timeout_s: float | None = None) -> Message:
-        """The peer's reply of any kind, even Busy and No.
+        """Send a message and return the peer's reply, whatever its type, including Busy and No.
 
         Raises:
-            Unreachable: no reply came in time.
-            Refused: the peer is of another cluster.
+            Unreachable: no reply was received in time.
+            Refused: the peer belongs to another cluster.
         """
         request = Request(self.cluster_id, self.me, message)
         if self._handler is not None and peer == self._here:
@@ -149,7 +151,10 @@ class Peers:
         goes_on: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
-        """Another process's replies, as by ``Transport.call_series``. Raises as :meth:`send`."""
+        """Send pipelined requests to a peer in another process, and return the replies.
+
+        See ``Transport.call_series``. Raises the same errors as :meth:`send`.
+        """
         requests = [Request(self.cluster_id, self.me, message) for message in messages]
         return self._receive_replies(
             peer, lambda: self._transport.call_series(peer, requests, goes_on, timeout_s)
@@ -176,14 +181,16 @@ class Peers:
         return replies
 
     def post(self, peer: Address, message: Message, timeout_s: float) -> Posted | None:
-        """Send a message without waiting for the reply, which :meth:`read` returns. None if nothing
-        was sent; then use :meth:`send`."""
+        """Send a message without waiting for the reply, which :meth:`read` returns later.
+
+        Returns None if nothing was sent, in which case the caller should use :meth:`send`.
+        """
         if self._handler is not None and peer == self._here:
             return None
         return self._transport.post(peer, Request(self.cluster_id, self.me, message), timeout_s)
 
     def read(self, posted: Posted) -> Message:
-        """The reply to a posted message. Raises as :meth:`send`."""
+        """Wait for the reply to a posted message. Raises the same errors as :meth:`send`."""
         return self._receive_reply(posted.peer, posted.read)
 
     def _call_master(self, peer: Address, request: Request, timeout_s: float) -> Message:
@@ -215,13 +222,13 @@ class Peers:
         return reply
 
     def note_silence(self, waited_s: float) -> None:
-        """A peer that may be running has not answered for this time."""
+        """Record a timeout after ``waited_s`` seconds from a peer that may still be running."""
         self.silences += 1
         if self._deadlines is not None:
             self._deadlines.silent(waited_s)
 
     def ask(self, ask: Ask, timeout_s: float | None = None) -> Message:
-        """Carry out the Ask of a procedure."""
+        """Execute a procedure's :class:`Ask` effect, and return the reply."""
         reply = self.send(ask.address, ask.message, timeout_s)
         if not ask.accepts(reply):
             raise refusal(ask, reply)
@@ -264,12 +271,12 @@ class Peers:
         *kinds: type[Message],
         timeout_s: float | None = None,
     ) -> Message:
-        """A reply of one of ``kinds``.
+        """Send a message and return the reply, which must have one of the types in ``kinds``.
 
         Raises:
-            Unreachable: no reply came in time.
-            Refused: the answer was No or Busy, or the peer is of another cluster.
-            ProtocolError: the answer is of a kind that makes no sense here.
+            Unreachable: no reply was received in time.
+            Refused: the reply was No or Busy, or the peer belongs to another cluster.
+            ProtocolError: the reply has an unexpected type.
         """
         reply = self.send(peer, message, timeout_s)
         if isinstance(reply, kinds):
@@ -282,11 +289,11 @@ def perform(
     carry_out: Callable[[E], object],
     atomically: AbstractContextManager[object] = NOT_SHARED,
 ) -> T:
-    """Run a procedure to its end: carry out each request, usually an Ask, and send it the answer.
+    """Run a procedure to completion, executing each effect and sending the result back in.
 
-    ``carry_out`` blocks; its errors are thrown into the procedure. ``atomically`` is entered for
-    each step and left while a request is carried out. It is the lock of the state's owner if the
-    state is shared.
+    ``carry_out`` executes an effect, usually an Ask, and can block. Its exceptions are thrown into
+    the procedure. ``atomically`` is held during each step of the procedure, and released while an
+    effect is executed. If the procedure's state is shared, pass the lock that protects it.
     """
     reply: object = None
     error: Exception | None = None
@@ -298,7 +305,8 @@ def perform(
             error = None
             try:
                 reply = carry_out(wanted)
-            except Exception as failure:  # noqa: BLE001  # the procedure handles it
+            except Exception as failure:  # noqa: BLE001
+                # The exception is thrown into the procedure on the next iteration.
                 error = failure
     except StopIteration as end:
         result: T = end.value

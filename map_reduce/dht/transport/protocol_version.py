@@ -1,6 +1,6 @@
-"""Names the protocol of this version, and tells from a node's refusal which one it speaks.
+"""Defines this release's protocol version, and detects a node's version from its rejection.
 
-All releases read each other's refusals, so their form must stay.
+Every release parses the rejection messages of all other releases, so their format must not change.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from map_reduce._version import VERSION
 
 PROTOCOL_NUMBER = 9
-"""It changes with the format. Nodes and clients work together only if it is equal."""
+"""Version of the wire format. Nodes and clients can only work together if their versions match."""
 
 PROTOCOL = f"map-reduce/{PROTOCOL_NUMBER}"
 
@@ -23,12 +23,17 @@ _ANY_REFUSAL = re.compile(
 )
 
 _UNNAMED_RELEASES = {3: "0.1.0", 4: "0.2.0 or 0.3.0"}
-"""By protocol. The first tells no version, and the others both call themselves 0.2.0.dev0."""
+"""Release names by protocol number, for the releases that do not report their version correctly.
+
+0.1.0 reports no version, and both 0.2.0 and 0.3.0 report 0.2.0.dev0.
+"""
 
 
 def find_other_protocol(refusal: str) -> tuple[int, str] | None:
-    """Return the protocol and the version of a node that has refused the greeting; None if its
-    protocol is not the reason."""
+    """Parse a node's handshake rejection, and return the node's protocol number and version.
+
+    Returns None if the rejection was not caused by a protocol mismatch.
+    """
     found = _ANY_REFUSAL.search(refusal)
     if found is None or int(found[1]) == PROTOCOL_NUMBER:
         return None
@@ -36,7 +41,7 @@ def find_other_protocol(refusal: str) -> tuple[int, str] | None:
 
 
 def describe_mismatch(protocol: int, version: str = "") -> str:
-    """Return both versions, as the end of a sentence that begins with "the node runs"."""
+    """Describe a version mismatch, in a phrase that follows the words "the node runs"."""
     version = _UNNAMED_RELEASES.get(protocol, version)
     age = "an older" if protocol < PROTOCOL_NUMBER else "a newer"
     return (

@@ -1,26 +1,28 @@
-"""The transport between processes, over Pyro4.
+"""Implements the transport between processes on top of Pyro4.
 
-    calling side                                        answering side
-    PyroTransport.call                                  two NodeDaemons, each with a loop thread
-      ConnectionPool ── greeting, frames ──▶ control      ConnectionServer: a thread a connection
-                     ── greeting, frames ──▶ bulk           answer(handler, request)
+    client side                                          server side
+    PyroTransport.call                                   two NodeDaemons, each with an accept thread
+      ConnectionPool ── handshake, frames ──▶ control      ConnectionServer: thread per connection
+                     ── handshake, frames ──▶ bulk           answer(handler, request)
 
-``pyro_server.py`` describes the answering side. The rules of the calling side are:
+``pyro_server.py`` describes the server side. The client side follows these rules:
 
-- A call has one deadline for all its steps: connect, greet, find the bulk daemon, send, receive,
-  and a second try. In a series of requests, each request and each reply has its own.
-- A call is tried again if a kept connection turns out to have ended before any byte of the reply
-  came. Then the peer has restarted, or has dropped the connection as idle or for another one. The
-  second try uses a new connection and is the last. The first request may have been carried out; all
-  messages can be repeated without harm. A series is repeated from its start.
-- A held reply can be later than the deadline, as long as the peer shows signs of life. If such a
-  connection ends after the deadline, there is no second try.
-- Requests of ``messages.BULK`` go to the peer's bulk daemon. The control daemon's greeting names
-  its port, which is remembered until it refuses a connection or does not know the token.
-- Before any request, both ends of a connection prove that they belong to the cluster
-  (``handshake.py``): by certificates, or on loopback by a token. So an address from a peer is never
-  trusted: the process there must prove that it is a node, and with certificates, that it may use
-  that address.
+- A call has a single deadline for all its steps: connecting, the handshake, locating the bulk
+  daemon, sending, receiving and retrying. In a series of pipelined requests, each request and each
+  reply has its own deadline.
+- A call is retried if a pooled connection turns out to be closed before any byte of the reply was
+  received. In that case the peer has restarted, closed the idle connection, or evicted it. There is
+  only one retry, which uses a new connection. The first request may have been executed, but all
+  messages are idempotent. A series is retried from its first request.
+- The reply to a long poll can come after the deadline, as long as the peer sends heartbeats. If
+  such a connection is lost after the deadline, the call is not retried.
+- The requests in ``messages.BULK`` go to the peer's bulk daemon. The control daemon announces that
+  daemon's port in its handshake. The port is cached until a connection to it is refused or the
+  handshake fails.
+- Before any request, both ends of a connection authenticate (``handshake.py``), with certificates
+  or, on loopback, with a token. An address received from a peer is therefore never trusted. The
+  process at that address must prove that it is a node and, with certificates, that it is entitled
+  to the address.
 """
 
 from __future__ import annotations
@@ -76,32 +78,37 @@ log = logging.getLogger("map_reduce.transport")
 BACKLOG = 1024
 
 POSTED_BYTES_MAX = 32 << 10
-"""Requests up to this length fit into the buffers of a quiet connection, so sending never waits."""
+"""Maximum size of a posted request. It fits an idle socket's buffer, so sending never blocks."""
 
-LOOKUP_S_MAX = 5.0  # for the own host's name
+# Timeout for resolving the host name that the node listens on.
+LOOKUP_S_MAX = 5.0
 
 CONNECT_AHEAD_S_MAX = 3.0
 
 LASTING_CONNECTIONS_MAX = 12
-"""Idle connections that a node keeps for the full time: enough for both planes of its neighbours. A
-client keeps all, since it holds only a few threads of each node."""
+"""Maximum number of connections that a node keeps for the full idle timeout.
+
+This is enough for the control and bulk connections to its neighbours. A client keeps all its
+connections, because it occupies only a few threads on each node.
+"""
 
 
 class PyroTransport:
-    """The ``Transport`` over Pyro4. That protocol documents the methods in full.
+    """The Pyro4 implementation of ``Transport``. See that protocol for details of the methods.
 
     Args:
-        credentials: prove this process's identity. With a token, it listens on and calls loopback
-            only.
-        request_handlers_max: connections, and so simultaneous requests, on the control plane.
-        bulk_handlers_max: the same on the bulk plane. Each can hold a message of up to
-            ``wire.MESSAGE_BYTES_MAX`` bytes, and its reply.
-        idle_connections_max: connections to peers that are kept for later calls.
-        idle_s_max: seconds for which they are kept; less than ``limits.idle_s_max``.
-        limits: times, and limits per address, of the answering side; by default those of
-            ``ConnectionLimits.at`` the address that is listened on.
-        packing: whether bulk frames between a client and another machine are compressed.
-        dialer: makes the connections to peers, and is closed with the transport; by default TCP.
+        credentials: prove this process's identity. With a token, the transport only listens on and
+            connects to loopback addresses.
+        request_handlers_max: maximum number of connections, and thus of concurrent requests, on the
+            control plane.
+        bulk_handlers_max: the same limit for the bulk plane. Each connection can buffer a message
+            of up to ``wire.MESSAGE_BYTES_MAX`` bytes, plus its reply.
+        idle_connections_max: maximum number of idle connections in the pool.
+        idle_s_max: idle timeout for pooled connections. It must be less than ``limits.idle_s_max``.
+        limits: the server's timeouts and per-address limits. Defaults to ``ConnectionLimits.at``
+            for the listening address.
+        packing: whether to compress bulk frames between a client and another machine.
+        dialer: opens the connections to peers, and is closed with the transport. Defaults to TCP.
     """
 
     def __init__(
@@ -125,14 +132,15 @@ class PyroTransport:
         self._lock = threading.Lock()
         self._address: Address | None = None
         self._daemons: list[NodeDaemon] = []
-        self._released: dict[socket.socket, Any] = {}  # the addresses that they still have to bind
+        # The sockets that were temporarily unbound, with the address that each must bind again.
+        self._released: dict[socket.socket, Any] = {}
         self._loops: list[threading.Thread] = []
         self._connecting: dict[Address, threading.Thread] = {}
         self._closed = False
         self._process = os.getpid()
 
     def listen(self, address: Address) -> Address:
-        """Bind both daemons. If the host is a name, use the first of its addresses."""
+        """Bind the ports of both daemons. A host name is resolved to its first local address."""
         self._credentials.check_listening(address)
         host = _choose_bind_address(address)
         with self._lock:
@@ -170,7 +178,9 @@ class PyroTransport:
                     compresses=self._pool.compresses,
                 ),
             ]
-            if IS_MACOS:  # nobody knows a port that the system chose, and others could get it
+            # On macOS, unbind the ports until serve(), so that connections are refused. Keep a port
+            # that the OS chose: no peer knows it yet, and another program could take it.
+            if IS_MACOS:
                 ports = {control: address.port, bulk: self._bulk_port}
                 self._released = {sock: _release_port(sock) for sock in ports if ports[sock]}
             return self._address
@@ -179,13 +189,14 @@ class PyroTransport:
         """Start the accept loops of both daemons.
 
         Raises:
-            ConfigError: nothing listens, or it serves already.
+            ConfigError: the transport is not listening, or is already serving.
         """
         with self._lock:
             if not self._daemons or self._loops or self._closed:
                 raise ConfigError("call serve() once, after listen() and before close()")
             self._pool.lasting_max = min(self._pool.lasting_max, LASTING_CONNECTIONS_MAX)
-            self._pool.compresses = False  # a node sends what workers and scripts have compressed
+            # The data that a node sends has already been compressed by workers and scripts.
+            self._pool.compresses = False
             for daemon in self._daemons:
                 sock = daemon.transportServer.sock
                 _accept_connections(sock, self._released.get(sock), self._address)
@@ -196,19 +207,21 @@ class PyroTransport:
                 self._loops.append(loop)
 
     def close(self) -> None:
-        """Stop answering, and close all connections. Threads that do not end in time are logged."""
+        """Stop serving and close all connections. Log any threads that do not exit in time."""
         with self._lock:
             if self._closed:
                 return
             self._closed = True
         self._pool.close()
+        # In a forked child, the daemons belong to the parent process.
         if self._process != os.getpid():
-            return  # in a fork, the answering side is the parent's
+            return
         for thread in self._connecting.values():
             thread.join(CONNECT_AHEAD_S_MAX)
         for daemon in self._daemons:
             daemon.transportServer.shutdown()
-        for daemon, loop in zip(self._daemons, self._loops, strict=False):  # empty without serve()
+        # There are no accept threads if serve() was never called.
+        for daemon, loop in zip(self._daemons, self._loops, strict=False):
             loop.join(daemon.transportServer.limits.close_s_max)
             if loop.is_alive():
                 log.error("%s: did not stop when the transport was closed", loop.name)
@@ -216,8 +229,10 @@ class PyroTransport:
             daemon.close()
 
     def connect_ahead(self, peers: Sequence[Address]) -> None:
-        """Begin to connect to the first peers, which takes six round trips: to the bulk daemon, and
-        twice to the control daemon, for two requests at a time."""
+        """Start connecting to the first few peers in the background, which takes six round trips.
+
+        Each peer gets one bulk connection, and two control connections for two concurrent requests.
+        """
         for peer in peers[:CALLS_AT_ONCE]:
             name = f"map-reduce connection to {peer}"
             thread = threading.Thread(target=self._connect, args=[peer], name=name, daemon=True)
@@ -232,7 +247,8 @@ class PyroTransport:
         ]
         try:
             map_at_once(lambda call: call(), calls)
-        except (OSError, MapReduceError) as error:  # the first request meets it again
+        except (OSError, MapReduceError) as error:
+            # The first real request will run into the same error and report it.
             log.debug("%s cannot be connected to: %s", peer, error)
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
@@ -256,7 +272,7 @@ class PyroTransport:
         goes_on: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
-        """Send the requests over one connection, and return the replies."""
+        """Pipeline the requests over one connection, and return the replies."""
         return self._call(
             peer,
             requests[0],
@@ -273,7 +289,10 @@ class PyroTransport:
         deadline: float,
         exchange: Callable[[Connection], T],
     ) -> T:
-        """Run ``exchange`` on a connection for such a request, and explain its errors."""
+        """Run ``exchange`` on a connection to the daemon that serves ``request``.
+
+        Socket errors are converted to the library's exceptions.
+        """
         name = type(request.body).__name__
         if self._closed:
             raise Unreachable(f"{peer}: this node's own transport is closed")
@@ -309,7 +328,7 @@ class PyroTransport:
             raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> PyroPostedRequest | None:
-        """Send the request on a pooled connection without waiting; None if that fails."""
+        """Send a request on a pooled connection without waiting. Return None if it was not sent."""
         data = wire.encode_request(request)
         if self._closed or len(data) > POSTED_BYTES_MAX:
             return None
@@ -322,7 +341,7 @@ class PyroTransport:
     def _ask(
         self, address: Address, plane: str, exchange: Callable[[Connection], T], deadline: float
     ) -> T:
-        """Ask over a kept connection; if there is none or it has ended, over a new one."""
+        """Run ``exchange`` on a pooled connection, or on a new one if that is missing or closed."""
         pooled = self._pool.take(address)
         if pooled is not None:
             try:
@@ -336,7 +355,8 @@ class PyroTransport:
     def _ask_over(self, connection: Connection, exchange: Callable[[Connection], T]) -> T:
         try:
             reply = exchange(connection)
-        except BaseException:  # even after KeyboardInterrupt, an unread reply is left in it
+        except BaseException:
+            # The connection can contain an unread reply, even after a KeyboardInterrupt.
             self._pool.drop(connection)
             raise
         self._pool.give(connection)
@@ -350,7 +370,8 @@ class PyroTransport:
             except (ConnectionRefusedError, GreetingRefused, NotTrusted, ProtocolError) as error:
                 log.debug("%s: its port for bulk data is no longer %d: %s", peer, plane.port, error)
             except TimeoutError:
-                self._pool.forget(peer)  # another process may have the port and not answer
+                # The port may now belong to another process that never responds.
+                self._pool.forget(peer)
                 raise
         self._pool.give(self._open(peer, CONTROL, deadline))
         plane = self._pool.bulk_plane(peer)
@@ -358,7 +379,7 @@ class PyroTransport:
         return self._ask(plane.at(peer), plane.instance, exchange, deadline)
 
     def _open(self, address: Address, plane: str, deadline: float) -> Connection:
-        """Open a connection; a control daemon also says where its bulk daemon is."""
+        """Open a connection. For a control daemon, also cache the bulk port that it announces."""
         connection = self._pool.open(address, plane, deadline)
         if plane == CONTROL:
             try:
@@ -370,8 +391,10 @@ class PyroTransport:
 
 
 def _choose_bind_address(address: Address) -> str:
-    """The address to bind: of a name, the first that this machine has. Raises ConfigError if it has
-    none."""
+    """Return the IP address to bind, preferring the first one that belongs to this machine.
+
+    Raises ConfigError if the host name cannot be resolved.
+    """
     try:
         addresses = Resolver().addresses(address.host, time.monotonic() + LOOKUP_S_MAX)
     except OSError as error:
@@ -380,16 +403,19 @@ def _choose_bind_address(address: Address) -> str:
 
 
 def _bind_socket(host: str, port: int, requested: Address) -> socket.socket:
-    """A socket that has its port, but refuses connections until `_accept_connections`.
+    """Return a bound socket, which refuses connections until ``_accept_connections`` is called.
 
-    Nodes that start together ask each other for a ring. If connections waited until a node can
-    answer, all would wait for one another.
+    Nodes that start at the same time query each other to find a ring. If connections were queued
+    until a node is ready to serve, all nodes would wait for each other.
     """
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
-        if port == 0:  # with the option, two programs could get the same free port
+        # Bind a free port before setting SO_REUSEADDR. With that option, two programs could be
+        # assigned the same port.
+        if port == 0:
             sock.bind((host, port))
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for a restart at this port
+        # SO_REUSEADDR lets a restarted node bind the same port again.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if port != 0:
             sock.bind((host, port))
     except OSError as error:
@@ -399,8 +425,11 @@ def _bind_socket(host: str, port: int, requested: Address) -> socket.socket:
 
 
 def _release_port(sock: socket.socket) -> Any:
-    """Unbind a socket, and return the address that it had. macOS does not refuse a connection to a
-    bound socket that does not listen, but lets it wait."""
+    """Unbind a socket, and return the address that it was bound to.
+
+    If a socket is bound but not listening, macOS lets connections to it hang instead of refusing
+    them.
+    """
     address = sock.getsockname()
     with socket.socket(sock.family) as unbound:
         unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -414,7 +443,8 @@ def _accept_connections(sock: socket.socket, released: Any, requested: Address |
         if released is not None:
             sock.bind(released)
         sock.listen(BACKLOG)
-    except OSError as error:  # another program was faster
+    except OSError as error:
+        # Another program has taken the port in the meantime.
         raise _make_listen_error(requested, error) from error
 
 

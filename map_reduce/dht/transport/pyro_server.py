@@ -1,40 +1,43 @@
-"""Accept the connections of a node's Pyro4 daemon, within limits.
+"""Serves the connections of a node's Pyro4 daemon, with limits that protect it from overload.
 
-A daemon reads from each connection only the few requests that we allow.
-``Pyro4.core.Daemon`` keeps the objects, decides which of their methods are exposed, and runs the
-loop. Here it has a single method, which takes bytes and returns bytes. Two of the daemon's methods
-read bytes from the network, and each lets a stranger choose the decoder. So ``_handshake`` and
-``handleRequest`` are overridden in :class:`NodeDaemon`, and read only the frames that
-``channel.py`` accepts. The ``Pyro.Daemon`` object, which lists all registered objects, is removed.
+A daemon accepts only the few kinds of frames that we allow. ``Pyro4.core.Daemon`` holds the
+registered objects, decides which of their methods are exposed, and runs the loop. We expose a
+single method, which takes and returns bytes. Two of the daemon's methods read from the network, and
+both let an untrusted peer choose the deserializer. So :class:`NodeDaemon` overrides ``_handshake``
+and ``handleRequest`` to read only the frames that ``channel.py`` accepts. It also removes the
+``Pyro.Daemon`` object, which lists all registered objects.
 
-:class:`ConnectionServer` replaces Pyro4's ``socketserver``. When its pool is full, Pyro4's thread
-server reads from new connections in its accept loop. So one silent connection stops it, and one
-reset ends it. The rules here:
+:class:`ConnectionServer` replaces Pyro4's ``socketserver``. When its pool is full, Pyro4's threaded
+server reads from new connections in the accept loop, so one silent connection blocks it and one
+reset crashes it. Our server follows these rules:
 
-- The accept loop accepts, counts and starts a thread. It never reads, writes or waits for a
-  connection, and survives all errors of ``accept`` or of starting a thread.
-- A connection whose caller has left is closed without a thread or a greeting. After an overload the
-  queue is full of these, and new callers would give up before their turn. A request is carried out
-  even if its caller has left, because some callers do not wait for the reply.
-- Each connection has its own thread, and an error in it affects only that connection.
-- There are at most ``connections_max`` connections, ``connections_per_address_max`` from one
-  address, and ``greetings_per_address_max`` from one address that have not identified themselves
-  yet. At a limit, a new connection replaces the least important one (of the same address, if that
-  is at its limit): first those that have not greeted, then those without a request, then those in
-  the middle of sending one, then those that do not read their reply; among equals, the one that has
-  been in its stage longest. So a client that fills the server with silent, slow or idle connections
-  loses its own ones. A connection whose request is being handled is never replaced. If all are, the
-  new connection is closed unread, and its caller gets no answer.
-- A connection whose request is held is never replaced either, and does not count
-  for the limits, so waiting clients do not block others. The node limits their number.
-- A client whose connection was replaced sees it closed before any byte of a reply, and asks once
-  more over a new one, which all our messages allow.
-- Each stage has a time limit: to greet, to begin a request, to send it, to read the reply.
+- The accept loop only accepts a connection, counts it and starts a thread. It never reads from,
+  writes to or waits for a connection, and it survives any error in ``accept`` or in starting a
+  thread.
+- If the caller has already disconnected, the connection is closed without a thread or a handshake.
+  After an overload, the backlog is full of such connections, and new callers would time out behind
+  them. A request that was received is executed even if its caller has disconnected, because some
+  callers do not wait for the reply.
+- Each connection has its own thread, and an error affects only that connection.
+- There are at most ``connections_max`` connections in total, ``connections_per_address_max`` per
+  address, and ``greetings_per_address_max`` unauthenticated ones per address. At a limit, a new
+  connection evicts the least important one (from the same address, if that address is at its
+  limit). Connections in the handshake go first, then idle ones, then those that are sending a
+  request, then those that are not reading their reply. Within a stage, the connection that entered
+  it first is evicted. A client that floods the server with silent, slow or idle connections
+  therefore loses its own connections. A connection whose request is being handled is never evicted.
+  If none can be evicted, the new connection is closed unread, and its caller gets no reply.
+- A connection with a pending long poll is never evicted either. It does not count towards the
+  limits, so waiting clients do not block others. The node limits long polls separately.
+- A client whose connection was evicted sees it close before any byte of a reply, and retries once
+  on a new connection. This is safe because all our messages are idempotent.
+- Each stage has a timeout: the handshake, waiting for a request, receiving it, and sending the
+  reply.
 
-While a request is held (``scheduling/master/long_poll.py``), the thread of its connection waits for
-news. Every ``SIGN_OF_LIFE_S``, it checks whether the caller is still there, and sends an empty PING
-frame. So the caller notices a frozen or cut-off node long before the time is over. It notices a
-killed node at once, because the system closes the node's sockets.
+During a long poll (``scheduling/master/long_poll.py``), the connection's thread waits for an
+update. Every ``SIGN_OF_LIFE_S``, it checks that the caller is still connected, and sends an empty
+PING frame as a heartbeat. The caller thus detects a frozen or partitioned node long before the poll
+expires. It detects a killed node immediately, because the OS closes the node's sockets.
 """
 
 from __future__ import annotations
@@ -73,62 +76,73 @@ from map_reduce.messages.timeouts import GREETING_S_MAX, SIGN_OF_LIFE_S
 
 log = logging.getLogger("map_reduce.transport")
 
-ACCEPT_PAUSE_S = 0.05  # after a failed accept, for example without free file descriptors
-WARN_INTERVAL_S = 10.0  # between two lines in the log about a full server
-EVICTED_MAX = 64  # threads of cut connections that have not ended yet
+# The pause after accept() fails, for example because there are no free file descriptors.
+ACCEPT_PAUSE_S = 0.05
+# Minimum interval between warnings that the server is full.
+WARN_INTERVAL_S = 10.0
+# Maximum number of evicted connections whose threads have not exited yet.
+EVICTED_MAX = 64
 
 
 @dataclass(frozen=True)
 class ConnectionLimits:
-    """Limits of time and number for the answering side of one daemon."""
+    """The timeouts and connection limits of one daemon."""
 
     connections_max: int = 256
-    connections_per_address_max: int = 256  # on loopback all peers have the same one
+    # By default this equals the total limit, because all peers on loopback share one address.
+    connections_per_address_max: int = 256
     greetings_per_address_max: int = 256
     greeting_s_max: float = GREETING_S_MAX
     idle_s_max: float = 60.0
     frame_s_max: float = 10.0
-    connection_s_max: float = 3600.0  # then the client must open a new one
+    # Maximum age of a connection. After that, the client must reconnect.
+    connection_s_max: float = 3600.0
     close_s_max: float = 5.0
 
     @classmethod
     def at(cls, address: Address) -> ConnectionLimits:
-        """The limits for a daemon at this address. Outside loopback, a client that opens too many
-        connections has its own address, so a limit per address protects the others."""
+        """Return the default limits for a daemon that listens on this address.
+
+        Except on loopback, a client that opens too many connections has its own IP address, so
+        per-address limits protect the other clients.
+        """
         if address.is_loopback:
             return cls()
         return cls(connections_per_address_max=128, greetings_per_address_max=32)
 
 
 class ConnectionStage(enum.IntEnum):
-    """What a connection is doing. Lower stages are replaced first."""
+    """The state of a server connection. Connections in lower stages are evicted first."""
 
     GREETING = 0
     IDLE = 1
     RECEIVING = 2
     SENDING = 3
     HANDLING = 4
-    HELD = 5  # waiting for news
+    # A long poll is waiting for an update.
+    HELD = 5
 
 
 class ServedChannel(Channel):
-    """A connection of the answering side, which knows its stage."""
+    """A server-side connection that tracks its current stage."""
 
     def __init__(self, sock: socket.socket, host: str) -> None:
         super().__init__(sock)
         self.host = host
-        self.caller: Caller | None = None  # not known yet
+        # The caller's identity is unknown until the handshake has completed.
+        self.caller: Caller | None = None
         self.accepted_at = time.monotonic()
-        self.news = threading.Event()  # wakes its thread while its request is held
+        # Wakes the connection's thread during a long poll.
+        self.news = threading.Event()
         self.enter(ConnectionStage.GREETING)
 
     def cut(self) -> None:
-        """Cut the connection, and wake its thread even if that waits for news."""
+        """Shut down the connection, and wake its thread if it is waiting in a long poll."""
         super().cut()
         self.news.set()
 
     def enter(self, stage: ConnectionStage) -> None:
-        """Note the stage and the time, for choosing a connection to replace."""
+        """Record the new stage and the current time, which determine the eviction order."""
         self.stage_since = (stage, time.monotonic())
 
     def frame_begins(self) -> None:
@@ -137,14 +151,18 @@ class ServedChannel(Channel):
 
 
 def has_left(sock: socket.socket) -> bool:
-    """Whether the other end has closed or reset the connection, even behind unread bytes."""
+    """Return whether the peer has closed or reset the connection, even if there is unread data."""
     poller = select.poll()
-    poller.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))  # only Linux has the first
+    # POLLRDHUP is only available on Linux.
+    poller.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
     return bool(poller.poll(0))
 
 
 class ConnectionServer:
-    """A transport server for ``Pyro4.core.Daemon``, which calls init, loop, shutdown, close."""
+    """A transport server for ``Pyro4.core.Daemon``.
+
+    The daemon calls ``init``, ``loop``, ``shutdown`` and ``close``.
+    """
 
     def __init__(self, listener: socket.socket, limits: ConnectionLimits, name: str) -> None:
         self.sock = listener
@@ -164,7 +182,8 @@ class ConnectionServer:
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
 
     def init(self, daemon: Any, host: str, port: int, unixsocket: str | None = None) -> None:
-        """Pyro4 calls this while it creates the daemon; the listener is already bound."""
+        """Attach the daemon. Pyro4 calls this from the daemon's constructor, after we have
+        bound."""
         self._daemon = daemon
         host, port = self.sock.getsockname()[:2]
         self.locationStr = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -174,21 +193,25 @@ class ConnectionServer:
         return [self.sock]
 
     def loop(self, loopCondition: object = None) -> None:
-        """Accept until :meth:`shutdown`. Pyro4's own condition is ignored, because it uses a method
-        that Python will remove."""
-        self._selector.register(self.sock, selectors.EVENT_READ)  # on macOS, it was just replaced
+        """Accept connections until :meth:`shutdown` is called.
+
+        Pyro4's ``loopCondition`` is ignored, because it calls a deprecated Python method.
+        """
+        # Register the listener only now, because on macOS it is replaced after the constructor.
+        self._selector.register(self.sock, selectors.EVENT_READ)
         while not self._stopping.is_set():
             self._selector.select()
             if self._stopping.is_set():
                 return
             try:
                 self._accept()
-            except Exception:  # no connection may end the loop
+            except Exception:
+                # A single connection must never stop the accept loop.
                 log.exception("%s: a connection could not be accepted", self.name)
                 self._stopping.wait(ACCEPT_PAUSE_S)
 
     def shutdown(self) -> None:
-        """Stop accepting and cut every connection, without waiting."""
+        """Stop accepting and shut down all connections, without waiting for their threads."""
         with self._lock:
             if self._stopping.is_set():
                 return
@@ -198,9 +221,9 @@ class ConnectionServer:
         self._wake_sender.send(b"!")
 
     def close(self) -> None:
-        """Wait until every connection's thread has ended, and free the sockets.
+        """Wait for all connection threads to exit, and close the sockets.
 
-        The caller must have seen :meth:`loop` return after :meth:`shutdown`.
+        Call this only after :meth:`shutdown`, once :meth:`loop` has returned.
         """
         self.shutdown()
         deadline = time.monotonic() + self.limits.close_s_max
@@ -213,7 +236,8 @@ class ConnectionServer:
                     log.error("%s: did not stop within %g s", thread.name, self.limits.close_s_max)
         self._selector.close()
         with contextlib.suppress(OSError):
-            self.sock.shutdown(socket.SHUT_RDWR)  # frees the port even if a fork holds the socket
+            # A shutdown frees the port even if a forked child still holds the socket.
+            self.sock.shutdown(socket.SHUT_RDWR)
         for sock in (self.sock, self._wake_receiver, self._wake_sender):
             sock.close()
 
@@ -226,7 +250,8 @@ class ConnectionServer:
                     return
                 sock, peer = self.sock.accept()
         except (BlockingIOError, ConnectionAbortedError, InterruptedError):
-            return  # all callers have left
+            # All pending callers have disconnected.
+            return
         except OSError as error:
             log.warning("%s: cannot accept a connection: %s", self.name, error)
             with self._lock:
@@ -236,7 +261,8 @@ class ConnectionServer:
         try:
             channel = ServedChannel(sock, peer[0])
         except OSError:
-            sock.close()  # reset before its options could be set
+            # The peer reset the connection before its socket options could be set.
+            sock.close()
             return
         admitted = False
         try:
@@ -256,7 +282,8 @@ class ConnectionServer:
                 )
 
     def _admit(self, channel: ServedChannel) -> bool:
-        """Make room for a connection and start its thread; return whether that was possible."""
+        """Start a thread for a new connection, evicting another if needed. Return False on
+        failure."""
         with self._lock:
             if self._stopping.is_set() or len(self._evicted) >= EVICTED_MAX:
                 return False
@@ -282,7 +309,10 @@ class ConnectionServer:
             return True
 
     def _evict_one(self, host: str | None) -> bool:
-        """Cut the least important connection, of one address or of all. Needs the lock."""
+        """Evict the least important connection from ``host``, or from any host if that is None.
+
+        Returns whether a connection was evicted. The caller must hold the lock.
+        """
         candidates = [
             (channel.stage_since, thread)
             for thread, channel in self._served.items()
@@ -297,7 +327,7 @@ class ConnectionServer:
 
     def _serve(self, channel: ServedChannel) -> None:
         try:
-            # On a busy machine, the caller can leave while this thread starts.
+            # On a busy machine, the caller may have disconnected while this thread was starting.
             if not has_left(channel.sock) and self._daemon._handshake(channel):
                 while not self._stopping.is_set():
                     self._daemon.handleRequest(channel)
@@ -305,26 +335,31 @@ class ConnectionServer:
             log.debug("%s: connection from %s ended: %s", self.name, channel.host, error)
         except ProtocolError as error:
             log.info("%s: connection from %s was closed: %s", self.name, channel.host, error)
-        except Exception:  # an error may end its connection, never the server
+        except Exception:
+            # An unexpected error must close only this connection, not the server.
             log.exception("%s: connection from %s was closed", self.name, channel.host)
         finally:
-            with self._lock:  # so that no other thread cuts a socket that reuses this number
+            # Hold the lock, so that no other thread shuts down a new socket that reuses this file
+            # descriptor.
+            with self._lock:
                 channel.close()
                 self._served.pop(threading.current_thread(), None)
                 self._evicted.discard(threading.current_thread())
 
 
 def get_hold_s(request: Message) -> float:
-    """How long the answer can be held, according to the request."""
+    """Return how long the server can delay its reply to a long poll, or 0 for other requests."""
     return request.hold_s if isinstance(request, HELD) else 0.0
 
 
 def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: float) -> None:
-    """Return when it is time to answer the request, and end the hold.
+    """Block until a long poll has an update or expires, sending heartbeats in the meantime.
+
+    The hold is always ended before this function returns.
 
     Raises:
-        ConnectionLost: the caller has gone or sent unexpected data, or this end closes.
-        TimeoutError: the caller did not take a sign of life within ``send_s_max``.
+        ConnectionLost: the caller disconnected or sent unexpected data, or this node is closing.
+        TimeoutError: a heartbeat could not be sent within ``send_s_max``.
     """
     until_s = time.monotonic() + hold.hold_s
     channel.enter(ConnectionStage.HELD)
@@ -348,13 +383,14 @@ def await_news(channel: ServedChannel, sequence: int, hold: Hold, send_s_max: fl
 
 
 class Rpc:
-    """The only object that a daemon exposes; it passes requests to the handler."""
+    """The only object that a daemon exposes. It passes requests to the node's handler."""
 
     def __init__(self, handler: Handler) -> None:
         self._handler = handler
 
     def rpc(self, data: memoryview, caller: Caller, wait: AwaitRequest) -> bytes:
-        """The encoded reply to an encoded request (``wire.py``). Raises the errors of ``wait``."""
+        """Handle an encoded request and return the encoded reply. Errors from ``wait``
+        propagate."""
         return answer(self._handler, data, caller, wait)
 
 
@@ -362,10 +398,12 @@ core.expose(Rpc)
 
 
 class NodeDaemon(core.Daemon):  # type: ignore[misc]
-    """A Pyro4 daemon that reads only our frames.
+    """A Pyro4 daemon that accepts only this library's frames.
 
-    ``plane`` is its name in greetings, ``welcome`` its answer to accepted callers. If it
-    ``compresses``, it does so for clients on other machines.
+    Args:
+        plane: the daemon's name in the handshake.
+        welcome: the final handshake message, which authenticated callers receive.
+        compresses: whether to compress replies to clients on other machines.
     """
 
     def __init__(
@@ -387,7 +425,8 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         self._compresses = compresses
         self._to_hold: ToHold | None = None
         super().__init__(*listener.getsockname()[:2])
-        self.objectsById.clear()  # removes Pyro.Daemon
+        # Remove the built-in Pyro.Daemon object, which would list all registered objects.
+        self.objectsById.clear()
 
     @property
     def transportServer(self) -> ConnectionServer:
@@ -395,25 +434,30 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
 
     @transportServer.setter
     def transportServer(self, offered: object) -> None:
-        """Do nothing: Pyro4 sets its own server at the start and None at the end; ours stays."""
+        """Keep our server, ignoring Pyro4's assignments of its own at startup and None at close."""
 
     def answer_with(self, handler: Handler, to_hold: ToHold | None) -> None:
-        """Expose the handler. ``register`` would also tell every serializer of this process, ours
-        or not, to send such objects as proxies."""
+        """Expose the handler to callers.
+
+        This bypasses ``register``, which would also configure every serializer in this process to
+        send such objects as proxies.
+        """
         self._to_hold = to_hold
         self.objectsById[OBJECT_ID] = Rpc(handler)
 
     def _handshake(self, conn: ServedChannel, denied_reason: str | None = None) -> bool:
-        """Exchange greetings, first of all; return whether the connection may stay."""
+        """Authenticate a new connection, and return whether it was accepted."""
         deadline = time.monotonic() + self._limits.greeting_s_max
         try:
             conn.caller = authenticate_caller(conn, self._credentials, self._plane, deadline)
         except CallerRejected as error:
             log.info("%s: refused %s: %s", self._connections.name, conn.host, error)
-            if not isinstance(error.__cause__, ssl.SSLError):  # then nothing more can be sent
+            # Nothing more can be sent after a failed TLS handshake.
+            if not isinstance(error.__cause__, ssl.SSLError):
                 send_text(conn, message.MSG_CONNECTFAIL, error.hint, deadline)
             return False
-        # Noted before the peer knows it, so that a welcomed peer counts as such.
+        # Change the stage before sending the welcome, so that a peer that has received it is never
+        # evicted as unauthenticated.
         conn.enter(ConnectionStage.IDLE)
         send_text(conn, message.MSG_CONNECTOK, self._welcome, deadline)
         if self._plane != CONTROL:
@@ -422,11 +466,12 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         return True
 
     def handleRequest(self, conn: ServedChannel) -> None:
-        """Wait for one call, and answer it.
+        """Receive one call, execute it and send the reply.
 
         Raises:
-            TimeoutError, ConnectionError: the connection was idle or slow for too long, or ended.
-            ProtocolError: the frame is no call of our protocol.
+            TimeoutError, ConnectionError: the connection was idle or slow for too long, or was
+                closed.
+            ProtocolError: the frame is not a valid call in our protocol.
         """
         limits = self._limits
         if time.monotonic() - conn.accepted_at > limits.connection_s_max:
@@ -443,7 +488,8 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
             call = util.getAttribute(exposed, method)
         except AttributeError as error:
             raise ProtocolError(f"a call of {method!r}: {error}") from error
-        assert conn.caller is not None  # set by the greeting
+        # The handshake has set the caller.
+        assert conn.caller is not None
         reply = call(argument, conn.caller, partial(self._wait, conn, frame.sequence))
         conn.enter(ConnectionStage.SENDING)
         deadline = time.monotonic() + limits.frame_s_max
@@ -451,7 +497,7 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         conn.enter(ConnectionStage.IDLE)
 
     def _wait(self, conn: ServedChannel, sequence: int, request: Request) -> None:
-        """Wait until the request should be answered. Raises as :meth:`handleRequest`."""
+        """Block while the request is a pending long poll. Raises the errors of ``await_news``."""
         hold = request_hold(self._to_hold, request)
         if hold is not None:
             await_news(conn, sequence, hold, self._limits.frame_s_max)

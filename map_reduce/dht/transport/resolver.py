@@ -1,8 +1,8 @@
-"""Look up the addresses of host names, under a deadline.
+"""Resolves host names with a deadline.
 
-The system's resolver has no timeout. So each name is looked up in its own thread, at most once
-at a time per name and ``LOOKUPS_MAX`` in total, and callers wait for the answer until their
-deadline. Answers are kept for ``CACHE_S``. Addresses and ``localhost`` are not looked up.
+The system resolver has no timeout, so each lookup runs in its own thread, and callers wait for the
+result until their deadline. At most one lookup per name, and ``LOOKUPS_MAX`` in total, run
+concurrently. Results are cached for ``CACHE_S``. IP addresses and ``localhost`` need no lookup.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _LOCALHOST = ("127.0.0.1", "::1")
 
 
 class _Lookup:
-    """The result for a name, once ``done`` is set: addresses, or the error."""
+    """A DNS lookup. Once ``done`` is set, it holds either the addresses or the error."""
 
     def __init__(self) -> None:
         self.done = threading.Event()
@@ -30,13 +30,13 @@ class _Lookup:
 
 
 def resolve_host(host: str) -> tuple[str, ...]:
-    """The addresses of a name, in the system's order. Raises OSError. Can take long."""
+    """Return a host's IP addresses in the system's order. Can block for long, and raise OSError."""
     entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return tuple(dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in entries))
 
 
 class Resolver:
-    """Looks up host names. Safe to use from many threads."""
+    """Resolves host names, and caches the results. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -44,11 +44,11 @@ class Resolver:
         self._running = 0
 
     def addresses(self, host: str, deadline: float) -> tuple[str, ...]:
-        """The addresses of a host, best first.
+        """Return a host's IP addresses, in order of preference.
 
         Raises:
-            TimeoutError: not known before the deadline, or too many names are being looked up.
-            OSError: there is no such name.
+            TimeoutError: the lookup missed the deadline, or too many lookups are already running.
+            OSError: the name cannot be resolved.
         """
         if host == "localhost":
             return _LOCALHOST
@@ -97,7 +97,7 @@ class Resolver:
 
 
 def is_ip_address(host: str) -> bool:
-    """Whether the host is an address rather than a name."""
+    """Return whether ``host`` is an IP address rather than a host name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -106,7 +106,7 @@ def is_ip_address(host: str) -> bool:
 
 
 def is_own_address(address: str) -> bool:
-    """Whether this machine can listen at the address; nothing is sent."""
+    """Return whether this machine can bind the IP address. No packets are sent."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -1,11 +1,11 @@
-"""Decide which caller may send which request.
+"""Authorizes requests according to the caller's role.
 
-Before a node decodes any bytes of a caller, the caller has proved that it belongs to the
-cluster, and its role. A **client** submits jobs and reads their results; its functions run in
-worker processes. A **node** is a member of the ring: it keeps blocks and records, runs attempts,
-and other nodes trust its reports.
+A node decodes a caller's requests only after the caller has proved its role and its membership of
+the cluster. A **client** submits jobs and reads their results, and its functions run in worker
+processes. A **node** is a member of the ring. It stores blocks and records and runs attempts, and
+other nodes trust its reports.
 
-The base of each message says which role may send it (``messages/base.py``).
+A message's base class determines which role can send it (``messages/base.py``).
 """
 
 from __future__ import annotations
@@ -49,17 +49,17 @@ _ABOUT_A_JOB = (
 
 
 class Role(enum.Enum):
-    """The role of a process in a cluster. Certificates contain the values."""
+    """The role of a process in a cluster. The values are stored in certificates."""
 
     NODE = "node"
     CLIENT = "client"
 
 
 class Caller(NamedTuple):
-    """The proved identity of a process that sends a request.
+    """The authenticated identity of the process that sent a request.
 
-    ``hosts`` are the addresses and names at which it can be a node. None means any: within one
-    process, or among the processes of one user on one machine.
+    ``hosts`` contains the IP addresses and host names at which it can act as a node. None allows
+    any host, and is used within one process, or among one user's processes on one machine.
     """
 
     role: Role
@@ -70,12 +70,12 @@ class Caller(NamedTuple):
         return f"{self.role.value} {self.name}"
 
     def may_be_at(self, host: str) -> bool:
-        """Whether it may claim to listen at this host."""
+        """Return whether this caller is allowed to act as a node at ``host``."""
         return self.hosts is None or normalize_host(host) in self.hosts
 
 
 def normalize_host(host: str) -> str:
-    """A host in the form in which hosts are compared."""
+    """Return the canonical form of an IP address or host name, for comparisons."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:
@@ -83,7 +83,8 @@ def normalize_host(host: str) -> str:
 
 
 def explain_denial(caller: Caller, request: Request) -> str | None:
-    """Why the caller may not send this request, for people; None if it may."""
+    """Return a human-readable reason why the caller may not send this request, or None if it
+    may."""
     body = request.body
     sender = request.sender
     if caller.role is Role.NODE:
@@ -109,7 +110,10 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
 
 
 def with_caller_name(request: Request, caller: Caller) -> Request:
-    """The request, with the name in the caller's certificate if it says who sends it."""
+    """Set a CancelJob request's ``by`` field to the name in the caller's certificate.
+
+    The field is cleared if the caller has no certificate. Other requests are returned unchanged.
+    """
     if not isinstance(request.body, CancelJob):
         return request
     has_certificate = caller.hosts is not None
@@ -117,7 +121,7 @@ def with_caller_name(request: Request, caller: Caller) -> Request:
 
 
 def _block_refusal(ref: BlockRef) -> str | None:
-    """Why a client may not store such a block, for people; None if it may."""
+    """Return a human-readable reason why a client may not store this block, or None if it may."""
     if not names.is_block(ref.name) or len(ref.digest) != DIGEST_BYTES:
         return f"{ref.name[:80]!r} is not the name of a block, or its digest is invalid"
     if names.is_task_output(ref.name):

@@ -1,4 +1,4 @@
-"""The transport of a node in a script."""
+"""Provides the transport for an embedded node, which uses no network."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from map_reduce.messages.identifiers import Address
 
 
 class StandaloneTransport:
-    """The ``Transport`` port for a node that nobody else can reach. The node answers its own
-    requests and those of its client by itself."""
+    """A ``Transport`` for a node that other processes cannot reach.
+
+    The node handles its own requests and its client's requests in-process.
+    """
 
     def listen(self, address: Address) -> Address:
         return address
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
-        """Do nothing: no request can arrive."""
+        """Do nothing, because this transport never receives requests."""
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
         raise NotListening(f"{peer}: this node has no connections to others")
@@ -27,7 +29,7 @@ class StandaloneTransport:
         return [self.call(peer, request, 0.0) for request in requests]
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> None:
-        """Do nothing: there is no other node."""
+        """Return None without sending anything, because there are no other nodes."""
 
     def close(self) -> None:
-        """Do nothing: there are no connections."""
+        """Do nothing, because there are no connections to close."""

@@ -1,8 +1,8 @@
-"""Run work in background threads that their owner closes.
+"""Runs work in background threads that their owner must close.
 
-All are daemon threads, so that a script that forgot to close its node can still exit, and ``close``
-joins them. ``concurrent.futures`` does not fit: the interpreter joins its threads before ``atexit``
-functions run, and an embedded node is closed by one of these.
+All threads are daemon threads, so that a script that forgot to close its node can still exit.
+``close`` joins them. ``concurrent.futures`` is unsuitable, because the interpreter joins its
+threads before it runs the ``atexit`` functions, and one of those functions closes an embedded node.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ R = TypeVar("R")
 
 
 class DaemonThreadPool:
-    """Runs calls in at most ``threads_max`` threads, which are started as needed."""
+    """A pool of at most ``threads_max`` daemon threads, which are started on demand."""
 
     def __init__(self, name: str, *, threads_max: int) -> None:
         self._name = name
@@ -36,11 +36,12 @@ class DaemonThreadPool:
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []
-        self._outstanding = 0  # calls that wait or run
+        # The number of queued and running calls.
+        self._outstanding = 0
         self._closed = False
 
     def run(self, call: Callable[[], None]) -> None:
-        """Run ``call`` soon. After :meth:`close` it is dropped."""
+        """Schedule ``call`` on a pool thread. After :meth:`close`, the call is discarded."""
         with self._lock:
             if self._closed:
                 return
@@ -51,11 +52,12 @@ class DaemonThreadPool:
             thread = threading.Thread(
                 target=self._work, name=f"{self._name}-{len(self._threads)}", daemon=True
             )
-            if try_start_thread(thread):  # under the lock, since close() joins the threads
+            # Start the thread while holding the lock, because close() joins all listed threads.
+            if try_start_thread(thread):
                 self._threads.append(thread)
 
     def close(self) -> None:
-        """Drop waiting calls, and return when the running ones have ended."""
+        """Discard the queued calls, and wait for the running calls to finish."""
         with self._lock:
             self._closed = True
             threads = list(self._threads)
@@ -65,7 +67,8 @@ class DaemonThreadPool:
             _join(thread)
 
     def _work(self) -> None:
-        time.sleep(0)  # let the starting thread continue first: it may be about to answer
+        # Yield to the thread that started this one, which may be about to send a reply.
+        time.sleep(0)
         while True:
             call = self._calls.get()
             if call is None:
@@ -77,20 +80,21 @@ class DaemonThreadPool:
 
 
 LoopTask = tuple[Callable[[], object], Callable[[], float]]
-"""A step, and a function that returns the pause after it, in seconds."""
+"""A periodic task: its step function, and a function that returns the interval in seconds."""
 
 
 class PeriodicThread:
-    """Calls steps repeatedly in a thread of its own, each with its pauses.
+    """Runs periodic tasks in a dedicated thread, each at its own interval.
 
-    Pauses vary by ``JITTER``, so that the nodes of a cluster do not act in step. Steps that never
-    wait can share a loop, because threads start slowly.
+    The intervals vary randomly by ``JITTER``, so that the nodes of a cluster do not act in
+    lockstep. Starting a thread is slow, so tasks that never block can share one.
 
     Args:
-        after_s: the pause before the first steps.
-        on_late_wakeup: called with how much longer than intended each pause was.
-        has_work: while it returns False, the thread sleeps until :meth:`wake` is called. It must
-            not wait.
+        after_s: the delay before the tasks first run.
+        on_late_wakeup: called after each pause with the number of seconds that the thread
+            overslept.
+        has_work: while this returns False, the thread sleeps until :meth:`wake` is called. It must
+            not block.
     """
 
     def __init__(
@@ -107,8 +111,10 @@ class PeriodicThread:
         self._after_s = after_s
         self._woke_late = on_late_wakeup
         self._stop = threading.Event()
-        self._step_started_s: float | None = None  # of the running step
-        self._random = random.Random()  # its own: users and tests seed the shared one
+        # The start time of the running step, or None between steps.
+        self._step_started_s: float | None = None
+        # Use a private generator, because users and tests seed the global one.
+        self._random = random.Random()
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
     def start(self) -> None:
@@ -120,17 +126,17 @@ class PeriodicThread:
 
     @property
     def step_elapsed_s(self) -> float:
-        """How long the current step has been running; 0 between two steps."""
+        """The number of seconds that the current step has been running, or 0 between steps."""
         started_s = self._step_started_s
         return 0.0 if started_s is None else time.monotonic() - started_s
 
     def wake(self) -> None:
-        """Resume the steps if the thread sleeps and has work. The next one follows a pause."""
+        """Wake the thread if it is asleep and has work. A pause precedes the next step."""
         if not self._awake.is_set() and self._has_work():
             self._awake.set()
 
     def close(self) -> None:
-        """Return when the running step has ended, or at once in the loop's own thread."""
+        """Stop the thread, and wait for its current step unless called from the thread itself."""
         self._stop.set()
         self._awake.set()
         if self._thread.ident is not None:
@@ -141,7 +147,8 @@ class PeriodicThread:
             return
         due_s = [0.0] * len(self._tasks)
         while not self._stop.wait(max(0.0, (wake_s := min(due_s)) - time.monotonic())):
-            if wake_s:  # not the first time
+            # A task's first run has no due time, so it cannot be late.
+            if wake_s:
                 self._woke_late(time.monotonic() - wake_s)
             number = due_s.index(wake_s)
             step, pause_s = self._tasks[number]
@@ -153,28 +160,31 @@ class PeriodicThread:
             due_s[number] = time.monotonic() + pause_s() * jitter
 
     def _await_work(self) -> None:
-        self._awake.clear()  # first, so that no call of wake() or close() is lost
+        # Clear the event before checking, so that a concurrent wake() or close() is not lost.
+        self._awake.clear()
         if self._stop.is_set() or self._has_work():
             self._awake.set()
         self._awake.wait()
 
 
 def run_logging_errors(call: Callable[[], object], name: str) -> None:
-    """Call it and log its errors, as the outermost frame of a thread that must continue."""
+    """Run ``call`` and log any exception, so that the calling background thread survives."""
     try:
         call()
     except MapReduceError as error:
         log.warning("%s: %s", name, error)
-    except Exception:  # the thread must survive a defect in one call
+    except Exception:
+        # The thread must survive a bug in a single call.
         log.exception("%s: unexpected error", name)
 
 
 def map_at_once(
     call: Callable[[T], R], items: Sequence[T], threads_max: int = CALLS_AT_ONCE
 ) -> list[R]:
-    """Return the results for all items, in order. This thread and others make the calls.
+    """Apply ``call`` to all items concurrently, and return the results in order.
 
-    After an error no more calls begin, and that of the earliest item is raised.
+    The calling thread takes part in the work. After an exception, no more calls are started, and
+    the exception of the earliest failed item is raised.
     """
     results: dict[int, R] = {}
     errors: dict[int, Exception] = {}
@@ -188,7 +198,8 @@ def map_at_once(
                 return
             try:
                 results[number] = call(item)
-            except Exception as error:  # noqa: BLE001  # it is raised in the calling thread
+            except Exception as error:  # noqa: BLE001
+                # The calling thread re-raises the exception.
                 errors[number] = error
 
     others = range(1, min(len(items), threads_max))
@@ -197,7 +208,8 @@ def map_at_once(
         started = [*filter(try_start_thread, threads)]
         work()
     finally:
-        waiting.clear()  # for Ctrl-C
+        # After Ctrl-C, the other threads must not start any more calls.
+        waiting.clear()
     for thread in started:
         thread.join()
     if errors:
@@ -206,7 +218,7 @@ def map_at_once(
 
 
 def try_start_thread(thread: threading.Thread) -> bool:
-    """Start the thread. Returns False if the interpreter is exiting: Python 3.12 then starts none.
+    """Start a thread. Return False if Python 3.12+ forbids this because the interpreter is exiting.
 
     Raises:
         RuntimeError: this process has too many threads.

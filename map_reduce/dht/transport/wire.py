@@ -1,14 +1,14 @@
-"""Turn messages into bytes, and the bytes of a request into the bytes of its reply.
+"""Encodes and decodes messages, and turns an encoded request into its encoded reply.
 
-Messages are encoded as msgpack, and checked against the types of ``messages``. A request is the
-array ``[cluster_id, sender, body]``; a body or a reply is the array ``[name of its type,
-fields...]``. Decoding checks every type and length. Bytes that are not a message only ever raise
-:class:`~map_reduce.errors.ProtocolError`. Memory is allocated only for bytes that are there, not
-for sizes that they claim. Elements after the last known field of a message are ignored, so a later
-version can append fields.
+Messages are encoded as msgpack, and validated against the types in ``messages``. A request is the
+array ``[cluster_id, sender, body]``. A body or a reply is the array ``[type name, fields...]``.
+Decoding checks every type and length, and invalid input only ever raises
+:class:`~map_reduce.errors.ProtocolError`. Memory is allocated only for the bytes actually received,
+not for the sizes that they declare. Elements after a message's last known field are ignored, so
+that a later version can append fields.
 
-:func:`answer` is the way through a node: decode, check the caller's role, ask the handler, encode.
-There is a reply even if the handler fails.
+:func:`answer` is a request's path through a node: decode it, check the caller's role, call the
+handler, and encode the reply. The caller gets a reply even if the handler fails.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger("map_reduce.transport")
 Decoded = TypeVar("Decoded")
 
 MESSAGE_BYTES_MAX = 4 * 1024 * 1024
-"""The longest encoded request or reply that is sent or read."""
+"""Maximum size of an encoded request or reply, for both sending and receiving."""
 
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ else:
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True):
-    """A Request for decoding: msgspec needs the possible types of the body."""
+    """The schema for decoding a Request. msgspec needs the union of all possible body types."""
 
     cluster_id: str
     sender: Member | None
@@ -54,38 +54,38 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode_request(request: Request) -> bytes:
-    """The bytes of a request.
+    """Encode a request as msgpack.
 
     Raises:
-        ProtocolError: the request is longer than MESSAGE_BYTES_MAX, or a value cannot be encoded.
+        ProtocolError: the request exceeds MESSAGE_BYTES_MAX, or a value cannot be encoded.
     """
     return _encode(request, type(request.body).__name__)
 
 
 def decode_request(data: bytes | memoryview) -> Request:
-    """The request in the bytes.
+    """Decode and validate a request.
 
     Raises:
-        ProtocolError: they are not a request.
+        ProtocolError: the data is not a valid request.
     """
     envelope = _decode(_Envelope, data, "request")
     return Request(envelope.cluster_id, envelope.sender, envelope.body)
 
 
 def encode_reply(reply: Message) -> bytes:
-    """The bytes of a reply.
+    """Encode a reply as msgpack.
 
     Raises:
-        ProtocolError: see :func:`encode_request`.
+        ProtocolError: the reply exceeds MESSAGE_BYTES_MAX, or a value cannot be encoded.
     """
     return _encode(reply, type(reply).__name__)
 
 
 def decode_reply(data: bytes | memoryview) -> Message:
-    """The reply in the bytes.
+    """Decode and validate a reply.
 
     Raises:
-        ProtocolError: they are not a message.
+        ProtocolError: the data is not a valid message.
     """
     message: Message = _decode(_AnyMessage, data, "reply")
     return message
@@ -116,7 +116,7 @@ def _decode(kind: type[Decoded], data: bytes | memoryview, noun: str) -> Decoded
 
 
 AwaitRequest = Callable[[Request], None]
-"""Returns when it is time to answer."""
+"""A function that blocks until a request should be handled. It implements long polling."""
 
 
 def answer(
@@ -125,10 +125,10 @@ def answer(
     caller: Caller,
     wait: AwaitRequest = lambda request: None,
 ) -> bytes:
-    """Check that the caller may send this request, ``wait``, and ask the handler.
+    """Decode and authorize a request, call ``wait`` and the handler, and return the encoded reply.
 
-    Raises only the errors of ``wait``. All other errors are logged here and answered by a No. If
-    the error is this node's fault, the No has no details; the traceback is in this node's log.
+    Only exceptions from ``wait`` propagate. All other errors are logged, and produce a No reply.
+    For an internal error, the No has no details, and the traceback is in this node's log.
     """
     try:
         request = decode_request(data)
@@ -144,16 +144,18 @@ def answer(
         return encode_reply(handler(with_caller_name(request, caller)))
     except ProtocolError as error:
         log.error("no reply to a %s from %s: %s", name, request.sender or "a client", error)
-    except Exception:  # any fault of a handler must reach the log and the peer
+    except Exception:
+        # A bug in a handler must be logged, and reported to the peer.
         log.exception("answering a %s from %s failed", name, request.sender or "a client")
     return encode_reply(_internal_error(name))
 
 
 def request_hold(to_hold: ToHold | None, request: Request) -> Hold | None:
-    """Ask the node whether to hold the request. If that raises, the request is not held."""
+    """Return the node's Hold for a long poll, or None if the request should be handled now."""
     try:
         return None if to_hold is None else to_hold(request)
-    except Exception:  # the request is answered all the same
+    except Exception:
+        # Handle the request anyway, without waiting.
         log.exception("waiting for a %s failed", type(request.body).__name__)
         return None
 
