@@ -138,11 +138,11 @@ class Outbox(Generic[P, T]):
             return None
         del self._ready[peer]
         waiting = self._waiting[peer]
-        room_bytes = self._bytes_max
+        remaining_bytes = self._bytes_max
         keys: list[Hashable] = []
-        for key, put in waiting.items():
-            room_bytes -= put.size_bytes
-            if len(keys) == self._items_max or (keys and room_bytes < 0):
+        for key, queued in waiting.items():
+            remaining_bytes -= queued.size_bytes
+            if len(keys) == self._items_max or (keys and remaining_bytes < 0):
                 break
             keys.append(key)
         items = tuple(waiting.pop(key).item for key in keys)

@@ -250,8 +250,8 @@ class ConnectionPool:
             ProtocolError: the listening process does not speak our protocol.
         """
         self._reset_after_fork()
-        if greeted := self._await_patient_greeting(address, deadline):
-            return greeted
+        if connection := self._await_patient_greeting(address, deadline):
+            return connection
         with self._dialer.dial(address, deadline) as sock:
             try:
                 return self._greet(Connection(address, sock), plane, deadline)

@@ -277,7 +277,9 @@ def check_file(path: Path, *, private: bool) -> None:
         raise ConfigError(
             f"{path} belongs to another user, who could replace it; use a copy that belongs to you"
         )
-    if status.st_mode & (0o027 if status.st_uid == 0 and os.getuid() != 0 else 0o077):
+    is_provided_by_root = status.st_uid == 0 and os.getuid() != 0
+    forbidden_bits = 0o027 if is_provided_by_root else 0o077
+    if status.st_mode & forbidden_bits:
         raise ConfigError(
             f"{path} is open to other users (mode {stat.S_IMODE(status.st_mode):o}); run chmod "
             f"600 {path}, and if others may have read it, issue a new one"
@@ -328,9 +330,9 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
     client.load_cert_chain(certificate, key, password=_no_password)
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
-    answering = server.wrap_bio(to_server, to_client, server_side=True)
-    calling = client.wrap_bio(to_client, to_server)
-    for end in (calling, answering, calling, answering):
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    client_end = client.wrap_bio(to_client, to_server)
+    for end in (client_end, server_end, client_end, server_end):
         try:
             end.do_handshake()
         except ssl.SSLWantReadError:
@@ -342,7 +344,7 @@ def _verify_own_certificate(server: ssl.SSLContext, certificate: Path, key: Path
         except ssl.SSLError as error:
             raise ConfigError(f"{certificate} cannot be used: {error.reason}") from error
     try:
-        return answering.getpeercert() or {}
+        return server_end.getpeercert() or {}
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(f"{certificate} has names that cannot be read ({error})") from error
 

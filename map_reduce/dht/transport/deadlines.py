@@ -75,11 +75,9 @@ class LoadAllowance:
     def allowance_s(self) -> float:
         with self._lock:
             late_s = self._decayed_delay_s(self._clock.now_s())
-        return (
-            0.0
-            if late_s < self.DELAY_S_MIN
-            else min(self.WAITS_PER_REQUEST * late_s, ALLOWANCE_S_MAX)
-        )
+        if late_s < self.DELAY_S_MIN:
+            return 0.0
+        return min(self.WAITS_PER_REQUEST * late_s, ALLOWANCE_S_MAX)
 
     def _decayed_delay_s(self, now_s: float) -> float:
         return self._delay_s * max(0.0, 1 - (now_s - self._noted_s) / self.DECAY_S)

@@ -136,8 +136,8 @@ def authenticate_caller(
         raise CallerRejected("this node requires the token of its user, or runs another version")
     challenge = secrets.token_hex(NONCE_CHARACTERS // 2)
     transcript = (hello, challenge, _format_endpoint(channel.sock.getsockname()))
-    answer = f"{PROTOCOL} {challenge} {_make_proof(credentials, 'daemon', transcript)}"
-    send_text(channel, message.MSG_CONNECTOK, answer, deadline)
+    response = f"{PROTOCOL} {challenge} {_make_proof(credentials, 'daemon', transcript)}"
+    send_text(channel, message.MSG_CONNECTOK, response, deadline)
     proof = receive_text(channel, (message.MSG_CONNECT,), deadline)
     if not hmac.compare_digest(proof, _make_proof(credentials, "caller", transcript)):
         raise CallerRejected(

@@ -44,19 +44,19 @@ class LaneExecutor:
         self._waiting: dict[Address, deque[LaneCall]] = {}
         self._closed = False
 
-    def run(self, lane: Address, call: LaneCall) -> None:
-        """Run ``call`` soon. After :meth:`close` it is dropped."""
+    def run(self, peer: Address, call: LaneCall) -> None:
+        """Schedule ``call`` on the peer's queue. After :meth:`close`, the call is discarded."""
         with self._lock:
-            if not self._has_room(lane):
-                self._waiting.setdefault(lane, deque()).append(call)
+            if not self._has_room(peer):
+                self._waiting.setdefault(peer, deque()).append(call)
                 return
-            self._begin(lane)
-        self._threads.run(partial(self._work, lane, call))
+            self._begin(peer)
+        self._threads.run(partial(self._work, peer, call))
 
-    def waiting(self, lane: Address) -> int:
-        """Calls of the lane that wait for their turn."""
+    def waiting(self, peer: Address) -> int:
+        """Return the number of queued calls for the peer."""
         with self._lock:
-            return len(self._waiting.get(lane, ()))
+            return len(self._waiting.get(peer, ()))
 
     def close(self) -> None:
         """Discard the queued calls, and wait for the running calls to finish."""
@@ -65,18 +65,19 @@ class LaneExecutor:
             self._waiting.clear()
         self._threads.close()
 
-    def _work(self, lane: Address, call: LaneCall) -> None:
-        """In a thread: run this call, then the next ones, until none is left."""
-        following: tuple[Address, LaneCall] | None = (lane, call)
+    def _work(self, peer: Address, call: LaneCall) -> None:
+        """Run ``call`` in the current thread, and then queued calls until none can start."""
+        following: tuple[Address, LaneCall] | None = (peer, call)
         while following is not None:
-            lane, call = following
+            peer, call = following
             again = self._call_once(call)
             with self._lock:
-                self._end(lane)
+                self._end(peer)
                 if again and not self._closed:
-                    self._waiting.setdefault(lane, deque()).append(call)
+                    self._waiting.setdefault(peer, deque()).append(call)
                 following = self._take_next()
-                further = self._take_next() if following else None  # if a lane's limit has risen
+                # If a peer's limit has increased, a second call can start in another thread.
+                further = self._take_next() if following else None
             if further is not None:
                 self._threads.run(partial(self._work, *further))
 
@@ -87,27 +88,27 @@ class LaneExecutor:
         return results == [True]
 
     def _take_next(self) -> tuple[Address, LaneCall] | None:
-        lane = next(filter(self._has_room, self._waiting), None)
-        if lane is None:
+        peer = next(filter(self._has_room, self._waiting), None)
+        if peer is None:
             return None
-        calls = self._waiting.pop(lane)
+        calls = self._waiting.pop(peer)
         call = calls.popleft()
         if calls:
-            self._waiting[lane] = calls  # behind the others
-        self._begin(lane)
-        return lane, call
+            # Reinserting the queue moves it to the end of the round-robin order.
+            self._waiting[peer] = calls
+        self._begin(peer)
+        return peer, call
 
-    def _has_room(self, lane: Address) -> bool:
-        return self._running_total < self._threads_max and self._running.get(
-            lane, 0
-        ) < self._per_lane_max(lane)
+    def _has_room(self, peer: Address) -> bool:
+        has_free_thread = self._running_total < self._threads_max
+        return has_free_thread and self._running.get(peer, 0) < self._per_lane_max(peer)
 
-    def _begin(self, lane: Address) -> None:
-        self._running[lane] = self._running.get(lane, 0) + 1
+    def _begin(self, peer: Address) -> None:
+        self._running[peer] = self._running.get(peer, 0) + 1
         self._running_total += 1
 
-    def _end(self, lane: Address) -> None:
+    def _end(self, peer: Address) -> None:
         self._running_total -= 1
-        self._running[lane] -= 1
-        if not self._running[lane]:
-            del self._running[lane]
+        self._running[peer] -= 1
+        if not self._running[peer]:
+            del self._running[peer]

@@ -107,10 +107,10 @@ class Peers:
     def cut_off(self) -> None:
         """Make all further requests to the embedded node raise Unreachable, as it is closing."""
 
-        def refuse(request: Request) -> Message:
+        def reject(request: Request) -> Message:
             raise Unreachable(f"{self._here}: this node was closed")
 
-        self._handler = refuse
+        self._handler = reject
 
     @property
     def allowance_s(self) -> float:
@@ -194,7 +194,8 @@ class Peers:
         return self._receive_reply(posted.peer, posted.read)
 
     def _call_master(self, peer: Address, request: Request, timeout_s: float) -> Message:
-        timeout_s, start_s = timeout_s + self._slow_masters.allowance_s(peer), time.monotonic()
+        timeout_s = timeout_s + self._slow_masters.allowance_s(peer)
+        start_s = time.monotonic()
         try:
             reply = self._call(peer, request, timeout_s)
         except Unreachable as error:
@@ -300,11 +301,11 @@ def perform(
     try:
         while True:
             with atomically:
-                wanted = procedure.send(reply) if error is None else procedure.throw(error)
+                effect = procedure.send(reply) if error is None else procedure.throw(error)
             reply = None
             error = None
             try:
-                reply = carry_out(wanted)
+                reply = carry_out(effect)
             except Exception as failure:  # noqa: BLE001
                 # The exception is thrown into the procedure on the next iteration.
                 error = failure

@@ -311,19 +311,19 @@ class PyroTransport:
             within = f"within {timeout_s:.2g} s"
             if get_hold_s(request.body):
                 within = f"and no sign of life for {timeout_s + SIGN_OF_LIFE_S:g} s"
-            silence = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
-            silence.connected = silence.is_overdue = not isinstance(error, NotConnected)
-            raise silence from error
+            timed_out = Unreachable(f"{peer}: no reply to {name} {within} ({error})")
+            timed_out.connected = timed_out.is_overdue = not isinstance(error, NotConnected)
+            raise timed_out from error
         except ConnectionRefusedError as error:
             raise NotListening(f"{peer}: no program listens there (connection refused)") from error
         except OtherProtocol as error:
-            refusal = Unreachable(f"{peer}: {error}")
-            refusal.other_protocol = error.protocol
-            raise refusal from error
+            mismatch = Unreachable(f"{peer}: {error}")
+            mismatch.other_protocol = error.protocol
+            raise mismatch from error
         except OSError as error:
-            ended = Unreachable(f"{peer}: no reply to {name}: {error}")
-            ended.connected = isinstance(error, ConnectionLost)
-            raise ended from error
+            failure = Unreachable(f"{peer}: no reply to {name}: {error}")
+            failure.connected = isinstance(error, ConnectionLost)
+            raise failure from error
         except ProtocolError as error:
             raise ProtocolError(f"{peer}: the reply to {name} is invalid: {error}") from error
 

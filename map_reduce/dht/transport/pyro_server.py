@@ -289,11 +289,12 @@ class ConnectionServer:
                 return False
             others = [(other.host, other.stage_since[0]) for other in self._served.values()]
             hosts = [host for host, stage in others if stage is not ConnectionStage.HELD]
-            if (
+            is_address_at_limit = (
                 hosts.count(channel.host) >= self.limits.connections_per_address_max
                 or others.count((channel.host, ConnectionStage.GREETING))
                 >= self.limits.greetings_per_address_max
-            ):
+            )
+            if is_address_at_limit:
                 if not self._evict_one(channel.host):
                     return False
             elif len(hosts) >= self.limits.connections_max and not self._evict_one(None):
@@ -461,8 +462,10 @@ class NodeDaemon(core.Daemon):  # type: ignore[misc]
         conn.enter(ConnectionStage.IDLE)
         send_text(conn, message.MSG_CONNECTOK, self._welcome, deadline)
         if self._plane != CONTROL:
-            is_far = conn.caller.role is not Role.NODE and not Address(conn.host, 0).is_loopback
-            conn.enable_compression(sends=self._compresses and is_far)
+            is_remote_client = (
+                conn.caller.role is not Role.NODE and not Address(conn.host, 0).is_loopback
+            )
+            conn.enable_compression(sends=self._compresses and is_remote_client)
         return True
 
     def handleRequest(self, conn: ServedChannel) -> None:

@@ -101,9 +101,9 @@ def explain_denial(caller: Caller, request: Request) -> str | None:
         refs = (ref for block in body.blocks for ref in (block.ref, *dict(block.parts)))
         return next(filter(None, map(_block_refusal, refs)), None)
     if isinstance(body, _ABOUT_A_JOB):
-        return (
-            None if names.is_job_id(body.job_id) else f"{body.job_id[:80]!r} is not the id of a job"
-        )
+        if names.is_job_id(body.job_id):
+            return None
+        return f"{body.job_id[:80]!r} is not the id of a job"
     if isinstance(body, CheckFunctions) and not names.is_check_id(body.check_id):
         return f"{body.check_id[:80]!r} is not the id of a check"
     return None
