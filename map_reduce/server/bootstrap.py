@@ -1,13 +1,13 @@
-"""Decides which node creates the ring if all nodes are started alike, as containers of one service.
+"""Decides which node creates the ring when all nodes start identically, as in a container service.
 
-Each node gets the addresses of all nodes, or a name that stands for them, and joins any node that
-is already in a ring. If no node is, one of them has to begin a ring. The nodes take turns in the
-order of their addresses, ``TURN_S`` apart; the first one begins, and the others join it. So after a
-restart of all nodes there is one ring again, whichever of them come back.
+Each node is given the addresses of all nodes, or a host name that resolves to them, and joins any
+node that is already in a ring. If there is no ring yet, one node has to create it. The nodes take
+turns in address order, ``TURN_S`` apart. The first one creates the ring, and the others join it. So
+after all nodes restart there is a single ring again, regardless of which nodes come back.
 
-It is not certain that only one node begins: networks can be down, or the name can still lack some
-nodes. Two rings with the same cluster id (``MR_CLUSTER_ID``) merge by themselves. Records are safe
-meanwhile, because each record names its members.
+More than one node can still create a ring, if the network is down or the name does not resolve to
+all nodes yet. Two rings with the same cluster id (``MR_CLUSTER_ID``) merge automatically. Records
+are safe in the meantime, because each record lists its own members.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RETRY_S = 0.3
 
 
 def sort_addresses(addresses: Iterable[Address]) -> list[Address]:
-    """Sort addresses by number, so that 10.0.0.10 comes after 10.0.0.9; names come last."""
+    """Sort addresses numerically, so that 10.0.0.10 follows 10.0.0.9. Host names come last."""
 
     def key(address: Address) -> tuple[int, int, str, int]:
         try:
@@ -50,10 +50,10 @@ def join_or_create(
     now_s: Callable[[], float] = time.monotonic,
     wait_s: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Join a ring as soon as possible; create one if that still fails when it is this node's turn.
+    """Join a ring as soon as possible, or create one if none is found by this node's turn.
 
-    ``join`` gets a few seeds at a time, in the order of their turns, because each silent seed takes
-    time.
+    ``join`` is called with only a few seeds at a time, in address order, because each unresponsive
+    seed costs a timeout. ``found`` creates the ring.
 
     Raises:
         ConfigError: ``join`` found a ring whose settings differ from this node's.

@@ -1,4 +1,7 @@
-"""Opens a node's cache when a job first uses it, so that other jobs import none of it."""
+"""Opens a node's cache on first use, so that jobs without a cache do not import its modules.
+
+This is why the functions in this module have local imports.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +27,19 @@ if TYPE_CHECKING:
     from map_reduce.scheduling.runner.call_journals import CallJournals
 
 GROUPS_MIN = 16
-"""At least this many groups of entries fit into a node's limit."""
+"""Minimum number of entry groups that must fit within a node's cache size limit."""
 
 
 def open_folder_cache(config: NodeConfig, shared_folder: str = "") -> ManagedStore:
-    """Return the cache in the folder that a ring shares, or else in this user's cache folder."""
-    from map_reduce.cache.folder_store import FolderStore  # late: see the module's docstring
+    """Open the cache in the cluster's shared folder if given, or else in the user's cache
+    folder."""
+    from map_reduce.cache.folder_store import FolderStore
 
     return FolderStore(Path(shared_folder or cache_folder()), config.cache_mb_max)
 
 
 def open_shared_cache(folder: str) -> ManagedStore:
-    """Return the cache in the folder that a ring shares, for a client. Raises ConfigError."""
+    """Open the cluster's shared cache folder for a client. Raises ConfigError if it is missing."""
     if not os.path.isdir(folder):
         raise ConfigError(
             f"this cluster keeps its cache in {folder} (MR_SHARED_CACHE_FOLDER), but this machine "
@@ -54,8 +58,9 @@ def open_ring_cache(
     replicas: int,
     limit_mb: int | None = None,
 ) -> ManagedStore:
-    """Return the cache of a ring, for a node with its limit, or for a client."""
-    from map_reduce.cache.ring_store import GROUP_BYTES_MAX, RingStore  # late: as above
+    """Open the cache that is stored in the ring. Nodes pass their ``limit_mb``, and clients do
+    not."""
+    from map_reduce.cache.ring_store import GROUP_BYTES_MAX, RingStore
 
     group_bytes_max = GROUP_BYTES_MAX if limit_mb is None else (limit_mb << 20) // GROUPS_MIN
     return RingStore(
@@ -70,8 +75,8 @@ def open_ring_cache(
 
 
 def store_stage(cache: CacheStore, blocks: RingBlocks, scratch: Path, stage: EndedStage) -> None:
-    """Store a pipeline's stage that has ended, for the master of its job."""
-    from map_reduce.cache.stages import StageStore  # late: see the module's docstring
+    """Store the output of a finished pipeline stage in the cache, on behalf of the job's master."""
+    from map_reduce.cache.stages import StageStore
     from map_reduce.cache.store import EntryOwner
 
     output = (stage.end.parts, stage.end.samples)
@@ -86,11 +91,11 @@ def lazy_journals(
     cache: CacheStore,
     scratch: Path,
 ) -> Callable[[], CallJournals]:
-    """Return a function that returns the node's journals of calls."""
+    """Return a function that opens the node's call journals on first use, and then reuses them."""
 
     @functools.cache
     def open_journals() -> CallJournals:
-        from map_reduce.scheduling.runner.call_journals import CallJournals  # late: as above
+        from map_reduce.scheduling.runner.call_journals import CallJournals
 
         return CallJournals(blocks, list_blocks, cache, scratch)
 
@@ -98,7 +103,7 @@ def lazy_journals(
 
 
 class LazyCache:
-    """A ``CacheStore`` that opens the real one at its first use."""
+    """A ``CacheStore`` proxy that opens the underlying store on first use."""
 
     def __init__(self, open_store: Callable[[], CacheStore]) -> None:
         self._open_store = open_store

@@ -1,8 +1,8 @@
-"""Builds the parts of a node that deal with its neighbours.
+"""Builds the components of a node that interact with its neighbours.
 
-They find the node's place in the ring, keep copies of blocks and members of records on it, and
-notice what is wrong with it. A node in a script uses ``standalone.py`` instead, unless it has a
-data folder.
+These components maintain the node's position in the ring, repair the replicas of blocks and
+records, and detect health problems. An embedded node uses ``standalone.py`` instead, unless it has
+a data folder.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ from map_reduce.server.health import NodeHealth, Probe
 from map_reduce.server.node_count import NodeCounter
 
 SETTLE_ROUNDS = 3
-"""Rounds of ring maintenance with the same neighbours before blocks move."""
+"""Number of stabilization rounds with unchanged neighbours that must pass before blocks move."""
 
 BUILDERS_MAX = 8
 
 FROZEN_S = 1.0
-"""How long a missing node has to answer."""
+"""Timeout for probing a missing node, after which a connected node counts as frozen."""
 
 
 def build_ring(peers: Peers, clock: Clock, cluster: ClusterConfig) -> RingService:
-    """Make a node's member of the ring, which has joined no ring yet."""
+    """Create a node's ring service, which has not joined a ring yet."""
     member = RingMember(
         peers.member,
         now_s=clock.now_s,
@@ -68,7 +68,7 @@ def start_builder(
     on_end: Callable[[str], None],
     closers: ExitStack,
 ) -> BlockBuilder:
-    """Make the part that builds the blocks of scripts, with threads of its own."""
+    """Create the component that assembles blocks for scripts, with its own thread pool."""
     threads = DaemonThreadPool("map-reduce-builder", threads_max=BUILDERS_MAX)
     closing = threading.Event()
     closers.callback(threads.close)
@@ -88,7 +88,7 @@ def start_builder(
 
 
 def probe(peers: Peers, address: Address) -> Probe:
-    """Find out whether a program still runs at the address of a missing node."""
+    """Ping a missing node's address, to find out whether a process is still running there."""
     try:
         peers.send(address, Ping(), FROZEN_S)
     except NotTrusted as error:
@@ -101,13 +101,14 @@ def probe(peers: Peers, address: Address) -> Probe:
 
 
 class ClusterServices:
-    """Builds block repair, record repair and health checks for a node that has neighbours. The
-    constructor starts no thread.
+    """Block repair, record repair and health checks for a node that has neighbours.
+
+    The constructor does not start any threads.
 
     Args:
         end_job, changed: see :class:`~map_reduce.dht.blocks.repair.BlockRepair`.
         expires_at_s, loops: see :class:`~map_reduce.server.health.NodeHealth`.
-        alone: whether no other node can ever join.
+        alone: whether the node is embedded, so that no other node can ever join.
     """
 
     def __init__(
@@ -147,7 +148,9 @@ class ClusterServices:
             deleted_jobs_max=config.deleted_jobs_max,
             ended_jobs=None if config.data_folder is None else DiskEndedJobs(config.data_folder),
             changed=changed,
-            room=None if alone else room,  # a script's own node cannot send its input elsewhere
+            # An embedded node accepts blocks until its disk is full, because there is no other node
+            # that could store the script's input.
+            room=None if alone else room,
         )
         self.node_counter = NodeCounter(
             ring.has_left, config.data_folder, records.find_identities, lambda: peers.cluster_id
@@ -178,10 +181,11 @@ class ClusterServices:
         )
 
     def start_repair(self, closers: ExitStack, after_blocks: Callable[[], None]) -> None:
-        """Start the threads that repair blocks and records, and add their ends to ``closers``.
+        """Start the block and record repair threads, and register their shutdown with ``closers``.
 
         Args:
-            after_blocks: called after each step, which can have fetched the blocks of a job.
+            after_blocks: called after each block repair step, which may have fetched a job's
+                blocks.
         """
         blocks, records = self.repair, self.record_repair
 
@@ -195,8 +199,8 @@ class ClusterServices:
         )
         block_loop.start()
         record_loop.start()
-        # Run in reverse: records are moved, blocks are handed over, and then the node leaves the
-        # ring.
+        # The callbacks run in reverse order: first the records are moved, then the blocks are
+        # handed over, and finally the node leaves the ring.
         for end in (blocks.hand_over, block_loop.close, blocks.stop):
             closers.callback(end)
         closers.callback(records.leave, self._handover_s_max)

@@ -1,7 +1,8 @@
-"""Makes the parts of a node, and connects them. Nothing runs or answers yet: see ``node.py``.
+"""Creates a node's components and wires them together. ``node.py`` then starts them.
 
-Parts are made from the outside in, and each gets those that were made before it. A few also call a
-later part. They reach it through a function, which they call only when the node runs.
+Components are created in dependency order, and each receives the earlier components that it needs.
+A few also depend on a later component. They reach it through a callback, which they call only once
+the node is running.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ from map_reduce.system.machine import find_gpus
 from map_reduce.util import compression
 from map_reduce.util.scratch import ScratchFolder
 
-if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``
+# At run time, a node imports only those of these modules that it needs. See ``build_parts``.
+if TYPE_CHECKING:
     from map_reduce.cache.ring_service import CacheService
     from map_reduce.cache.store import CacheStore
     from map_reduce.dht.blocks.repair import BlockRepair
@@ -89,16 +91,19 @@ if TYPE_CHECKING:  # a node imports what it needs of these: see ``build_parts``
 
 ATTEMPTS_PER_SLOT_MAX = 8
 REMOTE_ATTEMPTS_MAX = 1 << 16
-"""Workers on another cluster can become many more while the node runs."""
+"""Maximum number of attempts on a node with remote workers.
+
+The limit is high, because an external cluster can scale up while the node is running.
+"""
 
 
 class NodeBase(NamedTuple):
-    """The settings of a node, and what it has before its parts are made.
+    """A node's settings, and the shared objects that exist before its components are created.
 
     Attributes:
-        is_embedded: whether no other node can ever join, as in a user's own process.
-        closers: gets the function that closes each part.
-        loops: will have the node's threads, whose health is checked.
+        is_embedded: whether the node runs in a user's process, so that no other node can ever join.
+        closers: the stack on which each component registers its cleanup.
+        loops: filled later with the node's periodic threads, which the health check monitors.
         expires_at_s: see :class:`Node`.
     """
 
@@ -115,13 +120,15 @@ class NodeBase(NamedTuple):
 
     @property
     def is_standalone(self) -> bool:
-        """Whether the node does without the parts that deal with other nodes. It then imports only
-        the few lines that replace them."""
+        """Whether the node can omit the components that deal with other nodes.
+
+        Such a node imports only their small replacements in ``standalone.py``.
+        """
         return self.is_embedded and self.config.data_folder is None
 
 
 class NodeResources(NamedTuple):
-    """What a node has on its machine: its port, its local stores and its workers."""
+    """A node's local resources: its network endpoint, its stores and its workers."""
 
     peers: Peers
     scratch: ScratchFolder
@@ -135,7 +142,7 @@ class NodeResources(NamedTuple):
 
 
 class RingParts(NamedTuple):
-    """A node's place in the ring, its list of all nodes, and its access to the ring's data."""
+    """A node's ring service, its directory of all nodes, and its access to blocks and records."""
 
     service: RingService | StandaloneRing
     directory: NodeDirectory
@@ -145,7 +152,7 @@ class RingParts(NamedTuple):
 
 
 class CacheParts(NamedTuple):
-    """A node's access to the cache. Only a node of a ring has a ``service``."""
+    """A node's access to the cache. ``service`` is None for an embedded node."""
 
     store: LazyCache
     journals: Callable[[], CallJournals]
@@ -153,7 +160,7 @@ class CacheParts(NamedTuple):
 
 
 class ExecutorParts(NamedTuple):
-    """The part that runs attempts on a node, and what it collects about them."""
+    """A node's task runner, with its driver and the output and statistics that it collects."""
 
     attempts: Executor
     driver: ThreadDriver
@@ -162,8 +169,10 @@ class ExecutorParts(NamedTuple):
 
 
 class RepairParts(NamedTuple):
-    """The parts that repair or delete stored data, and that notice problems. A standalone node has
-    ``lone_records``, and all others have ``services``."""
+    """The components that repair or delete stored data, and that detect health problems.
+
+    A standalone node has ``lone_records``, and all other nodes have ``services``.
+    """
 
     blocks: BlockRepair | StandaloneRepair
     problems: Callable[[], tuple[HealthProblem, ...]]
@@ -172,7 +181,7 @@ class RepairParts(NamedTuple):
 
 
 class NodeParts(NamedTuple):
-    """All parts of a node."""
+    """All components of a node."""
 
     local: NodeResources
     ring: RingParts
@@ -190,12 +199,13 @@ def build_parts(
     workers: NodeWorkers | None,
     lending: LendingParts | None,
 ) -> NodeParts:
-    """Make all parts of a node.
+    """Create all components of a node.
 
     Args:
-        handler: answers the requests that the node sends to itself.
-        workers: already started for the node; None: they are started here.
-        lending: made already for these workers, by a script that closes them.
+        handler: handles the requests that the node sends to itself.
+        workers: the node's workers, if they are already running. Otherwise they are started here.
+        lending: the loop components for these workers, if a script has already created them. The
+            script is then responsible for closing both.
     """
 
     def forget_job(job_id: str, blocks: bool) -> None:
@@ -325,14 +335,18 @@ def _list_members(directory: NodeDirectory) -> list[Member]:
 def _build_cache(
     base: NodeBase, local: NodeResources, ring: RingParts, delete: Callable[[EndedJob], None]
 ) -> CacheParts:
-    """A script's node uses its user's folder, and all others the ring or a shared folder."""
+    """Set up a node's cache.
+
+    An embedded node uses the user's cache folder. All other nodes use the ring or a shared folder.
+    """
     config = base.config
     scratch = local.scratch.path
     if base.is_embedded:
         cache = LazyCache(partial(open_folder_cache, config))
         journals = lazy_journals(ring.blocks, partial(list_blocks, local.store), cache, scratch)
         return CacheParts(cache, journals, None)
-    from map_reduce.cache.ring_requests import CacheRequests  # late: not for a script's node
+    # Import these here, because an embedded node does not need them.
+    from map_reduce.cache.ring_requests import CacheRequests
     from map_reduce.cache.ring_service import CacheService
 
     requests = CacheRequests(local.peers, partial(_list_members, ring.directory))
@@ -366,7 +380,8 @@ def _build_executor(
     peers = local.peers
     printed = local.lending.printed
     done = local.lending.done
-    fetched = local.scratch.path / "fetched"  # made when it is needed
+    # This folder is created on first use.
+    fetched = local.scratch.path / "fetched"
     driver = ThreadDriver(peers, ring.records, ring.blocks)
     is_local = base.is_standalone or peers.member.address.is_loopback
     attempts = Executor(

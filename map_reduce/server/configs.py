@@ -1,9 +1,9 @@
 """Defines the settings of clusters and nodes.
 
-``ClusterConfig`` must be equal on all nodes of a ring and is checked when a node joins;
-``NodeConfig`` may differ. Both are frozen values that callers pass. The environment is read once,
-by :func:`ClusterConfig.from_environment` and :func:`NodeConfig.from_environment`; flags override it
-with ``dataclasses.replace``.
+``ClusterConfig`` must be identical on all nodes of a ring, which is checked when a node joins.
+``NodeConfig`` can differ between nodes. Both are immutable, and are passed explicitly. The
+environment is read once, by :func:`ClusterConfig.from_environment` and
+:func:`NodeConfig.from_environment`. Command-line flags override it with ``dataclasses.replace``.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from map_reduce.messages.timeouts import DEAD_AFTER_S, LEASE_S, RECORD_MOVE_AFTE
 from map_reduce.system import machine
 
 REQUEST_TIMEOUT = 0.5
-"""Longest time of a control request in seconds (``MR_REQUEST_TIMEOUT``)."""
+"""Default timeout for a control request, in seconds (``MR_REQUEST_TIMEOUT``)."""
 
 MAX_TASK_TIMEOUT = 300
-"""Longest time for one record or key in seconds (``MR_MAX_TASK_TIMEOUT``)."""
+"""Default timeout for processing one record or key, in seconds (``MR_MAX_TASK_TIMEOUT``)."""
 
 ITEMS_PER_CHUNK = 16
-"""The fewest items in a task (``MR_ITEMS_PER_CHUNK``)."""
+"""Default minimum number of items per task (``MR_ITEMS_PER_CHUNK``)."""
 
 DHT_REPLICATION_SIZE = 5
-"""Copies of functions, input blocks and results in the ring (``MR_DHT_REPLICATION_SIZE``)."""
+"""Default number of replicas of functions, inputs and results (``MR_DHT_REPLICATION_SIZE``)."""
 
 WORKER_MEMORY_MB_MIN = 128
-"""With less memory, worker processes would not start."""
+"""Minimum memory that a worker process needs in order to start, in MiB."""
 
 ENVIRONMENT_PREFIX = "MR_"
 
@@ -51,7 +51,7 @@ def _setting(
     high: float = math.inf,
     description: str = "",
 ) -> Any:
-    """Return a dataclass field with its variable, limits (both allowed) and meaning."""
+    """Return a dataclass field with its environment variable, inclusive bounds and description."""
     bounds = {
         "variable": ENVIRONMENT_PREFIX + variable,
         "low": low,
@@ -69,8 +69,11 @@ def processors() -> int:
 
 
 def workers() -> int:
-    """Return how many worker processes there is room for: one for each processor, unless a
-    container has many processors and little memory."""
+    """Return the default number of worker processes.
+
+    This is one per processor, or fewer if memory is short, as in a container with many processors
+    and little memory.
+    """
     return max(1, min(processors(), _workers_in_memory()))
 
 
@@ -79,8 +82,7 @@ def _workers_in_memory() -> int:
 
 
 def crowding(slots: int) -> str:
-    """Return advice if the memory is too small for this many worker processes; "" if it is
-    enough."""
+    """Return a hint if there is too little memory for ``slots`` worker processes, or else ""."""
     fitting = _workers_in_memory()
     if slots <= fitting:
         return ""
@@ -95,7 +97,7 @@ class _Settings:
         """Return the defaults, overridden by the environment variables that are set.
 
         Raises:
-            ConfigError: a variable's text has the wrong type, or is out of bounds.
+            ConfigError: a variable's value has the wrong type, or is out of range.
         """
         values: dict[str, Any] = {}
         for setting in fields(cls):
@@ -125,10 +127,11 @@ class _Settings:
 
 @dataclass(frozen=True)
 class ClusterConfig(_Settings):
-    """Settings that must be equal on every node of a ring.
+    """Settings that must be identical on every node of a ring.
 
     Raises:
-        ConfigError: a value is out of its bounds; the message names the setting and its variable.
+        ConfigError: a value is out of range. The message names the setting and its environment
+            variable.
     """
 
     request_timeout_s: float = _setting(
@@ -202,8 +205,11 @@ class ClusterConfig(_Settings):
         return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
     def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
-        """Return advice about the first setting that differs from ``theirs``; "" if none does.
-        Settings that an older version lacks count as their defaults."""
+        """Return a message about the first setting that differs from ``theirs``, or "" if all
+        match.
+
+        Settings that an older version does not have are assumed to have their default values.
+        """
         for setting in fields(self):
             here = getattr(self, setting.name)
             there = theirs.get(setting.name, setting.default)
@@ -217,10 +223,11 @@ class ClusterConfig(_Settings):
 
 @dataclass(frozen=True)
 class NodeConfig(_Settings):
-    """Settings that may differ between nodes.
+    """Settings that can differ between nodes.
 
     Raises:
-        ConfigError: a value is out of its bounds; the message names the setting and its variable.
+        ConfigError: a value is out of range. The message names the setting and its environment
+            variable.
     """
 
     host: str = _setting(
@@ -398,10 +405,10 @@ class NodeConfig(_Settings):
 
 
 def parse_metrics_address(text: str) -> Address | None:
-    """Return the address on which a node serves its metrics; None if it serves none.
+    """Parse the address on which a node serves its metrics. An empty string returns None.
 
     Raises:
-        ConfigError: the text is neither an address nor a port.
+        ConfigError: the string is neither an address nor a port.
     """
     if not text:
         return None

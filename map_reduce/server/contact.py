@@ -1,4 +1,4 @@
-"""Makes the first contact with a cluster, for a client or a joining node."""
+"""Makes the initial connection to a cluster, for a client or a joining node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from map_reduce.messages.timeouts import CLUSTER_SILENT_S
 CONNECT_TIMEOUT_S = 3.0
 
 CONNECT_RETRY_S = 0.2
-"""Pause before the next try: a node with too many connections closes new ones at once."""
+"""Delay between retries, because an overloaded node closes new connections immediately."""
 
 
 def contact_cluster(
@@ -24,16 +24,16 @@ def contact_cluster(
     start_s_max: float = 0.0,
     silent_s_max: float | None = None,
 ) -> tuple[Address, Cluster]:
-    """Return the first of ``addresses`` that answers, and its cluster's settings.
+    """Return the first of ``addresses`` that responds, together with its cluster's settings.
 
     Args:
-        start_s_max: how long to wait for a node that is just starting, and does not listen yet.
-        silent_s_max: how long to try if a node accepts the connection, but is silent; by default 30
-            seconds, since it can be busy.
+        start_s_max: how long to wait for a node that is still starting, and not yet listening.
+        silent_s_max: how long to keep retrying a node that accepts connections but does not
+            respond. Defaults to 30 seconds, because the node may just be busy.
 
     Raises:
-        NoNodeError: none answers within 3 seconds, or the time for silent nodes is over; the
-            message has all errors, or only that of a node with another protocol.
+        NoNodeError: no node responded within 3 seconds, or ``silent_s_max`` has expired. The
+            message lists all errors, or only the version mismatch if a node uses another protocol.
     """
     start_s = time.monotonic()
     silent_s_max = CLUSTER_SILENT_S if silent_s_max is None else silent_s_max
@@ -63,7 +63,8 @@ def contact_cluster(
                 continue
             return address, cluster
         if busy:
-            if time.monotonic() >= deadline_s:  # under load, a handshake can need more time
+            # If the round timed out, make the next one longer. A handshake can be slow under load.
+            if time.monotonic() >= deadline_s:
                 left_s = start_s + silent_s_max - time.monotonic()
                 round_s = max(CONNECT_TIMEOUT_S, min(2 * round_s, left_s))
             time.sleep(CONNECT_RETRY_S)

@@ -1,8 +1,8 @@
-"""Finds the cluster that a client connects to.
+"""Finds the cluster that a client should connect to.
 
-A cluster is found by a given address, the environment, or the cluster file. A program that starts a
-cluster on this machine writes this file, with the addresses of the nodes. Only the user can write
-to it, because clients send their functions to the nodes that it names.
+The cluster's address comes from an explicit argument, the environment, or the cluster file. A
+program that starts a cluster on this machine writes the nodes' addresses to that file. Only the
+user can write to the file, because clients send their functions to the nodes that it lists.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from map_reduce.util.user_folders import (
 
 
 class SshRoute(msgspec.Struct, frozen=True):
-    """How a client gets to nodes whose ports it cannot reach.
+    """The ssh settings for connecting to nodes whose ports a client cannot reach directly.
 
     Attributes:
-        hosts: the names, for ssh, of hosts that reach all nodes. One is used at a time.
-        ssh: the program, with its first arguments.
-        ssh_config: the path of its configuration, or "".
-        is_required: whether to use ssh even if the port of some node can be reached.
+        hosts: ssh destinations that can reach all nodes. Only one is used at a time.
+        ssh: the ssh command and its leading arguments.
+        ssh_config: the path of the ssh configuration file, or "".
+        is_required: whether to use ssh even if some node can be reached directly.
     """
 
     hosts: tuple[str, ...]
@@ -47,15 +47,15 @@ class SshRoute(msgspec.Struct, frozen=True):
 
 
 class ClusterFile(msgspec.Struct, frozen=True):
-    """The addresses of a cluster, and the credentials that its nodes accept.
+    """The contents of the cluster file: a cluster's addresses, and the credentials for its nodes.
 
     Attributes:
-        addresses: as HOST:PORT.
-        pid: the process that started the cluster and waits for it; 0 if it is not on this machine.
-        token_file: path of the token; "" if the nodes accept only certificates.
-        certs_folder: folder with a client's certificates; "" if the nodes accept the token.
-        source: the program that wrote the file, if it needs to recognize it.
-        route: the way through ssh, if there is one.
+        addresses: the nodes' addresses, as HOST:PORT.
+        pid: the process that started and supervises the cluster, or 0 for a remote cluster.
+        token_file: the path of the token file, or "" if the nodes accept only certificates.
+        certs_folder: the folder with a client's certificates, or "" if the nodes accept the token.
+        source: the command that wrote the file, if that command needs to recognize it later.
+        route: the ssh settings, if the cluster can be reached through ssh.
     """
 
     cluster_id: str
@@ -68,21 +68,23 @@ class ClusterFile(msgspec.Struct, frozen=True):
 
 
 class ClusterLocation(msgspec.Struct, frozen=True):
-    """Addresses of a cluster, and where they come from."""
+    """A cluster's addresses, and a description of where they were configured."""
 
     addresses: tuple[Address, ...]
     source: str
-    binding: bool  # whether it is an error if no node answers there
-    token_file: Path | None = None  # None: this user's
+    # Whether it is an error if no node responds at these addresses.
+    binding: bool
+    # None selects the current user's default token file.
+    token_file: Path | None = None
     certs_folder: Path | None = None
     route: SshRoute | None = None
 
 
 def write_cluster_file(content: ClusterFile, path: Path) -> None:
-    """Write the file in one step, readable only by this user.
+    """Write the cluster file atomically, readable only by the current user.
 
     Raises:
-        ConfigError: the file cannot be written there.
+        ConfigError: the path is not writable.
     """
     make_cluster_folder(path)
     try:
@@ -95,7 +97,7 @@ def write_cluster_file(content: ClusterFile, path: Path) -> None:
 
 
 def make_cluster_folder(path: Path) -> None:
-    """Make the folder for the cluster file at ``path``. Raises ConfigError."""
+    """Create the parent folder of the cluster file at ``path``. Raises ConfigError on failure."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
@@ -110,10 +112,10 @@ def _not_writable(path: Path, error: OSError) -> ConfigError:
 
 
 def read_cluster_file(path: Path) -> ClusterFile | None:
-    """Return the contents of the file; None if it does not exist.
+    """Return the contents of the cluster file, or None if it does not exist.
 
     Raises:
-        ConfigError: the file is damaged, or other users can write to it.
+        ConfigError: the file is corrupt, or other users can write to it.
     """
     try:
         with open(path, "rb") as file:
@@ -132,7 +134,7 @@ def read_cluster_file(path: Path) -> ClusterFile | None:
 
 
 def decode_cluster_file(data: bytes, path: Path) -> ClusterFile:
-    """Decode the bytes of a cluster file. Raises ConfigError if they are damaged."""
+    """Parse the contents of a cluster file. Raises ConfigError if they are corrupt."""
     try:
         return json_decoder(ClusterFile).decode(data)
     except NOT_DECODABLE as error:
@@ -140,8 +142,11 @@ def decode_cluster_file(data: bytes, path: Path) -> ClusterFile:
 
 
 def remove_cluster_file(path: Path, cluster_id: str) -> None:
-    """Remove the file, unless it now names another cluster or a remote one. A remote cluster is the
-    user's choice, which stays valid when that cluster runs again."""
+    """Remove the cluster file if it still refers to the given cluster.
+
+    The file is kept if the user wrote it to select a remote cluster, because that choice is still
+    valid when the cluster runs again.
+    """
     try:
         content = read_cluster_file(path)
     except ConfigError:
@@ -155,13 +160,13 @@ def remove_cluster_file(path: Path, cluster_id: str) -> None:
 def find_cluster(
     address: str | None, environ: Mapping[str, str] = os.environ
 ) -> ClusterLocation | None:
-    """Return where to look: ``address``, else the environment, else the cluster file, else None.
+    """Return the cluster's location, or None if no cluster is configured.
 
-    For an address that is also in the cluster file, the credentials and the route named there
-    are used.
+    ``address`` takes precedence over the environment, which takes precedence over the cluster file.
+    If the cluster file also lists the address, its credentials and ssh route are used.
 
     Raises:
-        ConfigError: an address or the cluster file cannot be read.
+        ConfigError: an address is invalid, or the cluster file cannot be read.
     """
     if address is not None:
         return _with_credentials(
@@ -177,8 +182,9 @@ def find_cluster(
 
 
 def _with_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> ClusterLocation:
-    """Add the route and the credentials from the cluster file if that has one of the addresses."""
-    with contextlib.suppress(ConfigError):  # it is not needed
+    """Add the cluster file's ssh route and credentials, if it lists one of the addresses."""
+    # The address is already known, so an invalid cluster file is not an error here.
+    with contextlib.suppress(ConfigError):
         known = _from_cluster_file(environ)
         if known is not None and {*known.addresses} & {*location.addresses}:
             location = msgspec.structs.replace(location, route=known.route)
@@ -190,8 +196,10 @@ def _with_credentials(location: ClusterLocation, environ: Mapping[str, str]) -> 
 
 
 def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
-    """Return the folder of certificates that ``map-reduce use`` has saved, unless the environment
-    names another."""
+    """Return the certificate folder that ``map-reduce use`` has saved.
+
+    Returns None if no folder was saved, or if the environment overrides it.
+    """
     if CERTS_VARIABLE in environ:
         return None
     with contextlib.suppress(ConfigError):
@@ -201,8 +209,9 @@ def certs_in_use(environ: Mapping[str, str] = os.environ) -> Path | None:
 
 
 def find_origin(addresses: Iterable[Address]) -> ClusterOrigin:
-    """Return how the cluster with one of these nodes was made, as far as the cluster file says."""
-    with contextlib.suppress(ConfigError):  # the most general advice serves then
+    """Return how the cluster with these nodes was set up, according to the cluster file."""
+    # If the file is unreadable, fall back to "manual", which gives the most general hints.
+    with contextlib.suppress(ConfigError):
         content = read_cluster_file(cluster_file_path())
         if content is not None and not {*content.addresses}.isdisjoint(map(str, addresses)):
             return "up" if content.source == "up" else "local" if content.pid else "manual"

@@ -1,5 +1,4 @@
-"""Executes the effects of steps (``scheduling/effects.py``) with the threads and transport of a
-node."""
+"""Executes scheduling effects (``scheduling/effects.py``) with a node's threads and transport."""
 
 from __future__ import annotations
 
@@ -35,14 +34,19 @@ THREADS_MAX = {
     ThreadGroup.STORERS: 8,
     ThreadGroup.CHECKERS: 2,
 }
-"""Threads of each group. A master whose record cannot be reached keeps its thread until it can."""
+"""Maximum number of threads in each group.
+
+The limit for masters is high, because a master blocks its thread for as long as its record is
+unreachable.
+"""
 
 
 class ThreadDriver:
-    """Runs steps in threads. Safe to use from many threads.
+    """A driver that runs scheduling procedures in threads. Thread-safe.
 
     Args:
-        parallel: asks all nodes at once, for masters only. Closed with this object.
+        parallel: sends concurrent requests to many nodes, which only masters do. It is closed with
+            the driver.
     """
 
     def __init__(
@@ -62,11 +66,12 @@ class ThreadDriver:
         }
 
     def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
-        """Run steps soon, in a thread of the group. After :meth:`close` they are dropped."""
+        """Schedule a procedure on one of the group's threads. After :meth:`close`, it is
+        discarded."""
         self._groups[group].run(partial(self.finish, steps))
 
     def finish(self, steps: Steps[T]) -> T:
-        """Run steps in this thread. Raises what they raise."""
+        """Run a procedure to completion in the calling thread. Its exceptions propagate."""
         return perform(steps, self._execute)
 
     def _execute(self, effect: StepEffect) -> Any:
@@ -89,7 +94,7 @@ class ThreadDriver:
                 return execute_record_effect(self._records, effect)
 
     def close(self) -> None:
-        """Drop waiting steps, and return when the running ones have ended."""
+        """Discard the queued procedures, and wait for the running ones to finish."""
         for threads in self._groups.values():
             threads.close()
         if self._parallel is not None:

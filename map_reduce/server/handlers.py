@@ -1,4 +1,4 @@
-"""Builds a node's handlers for requests about stored data. Simulated nodes use them too."""
+"""Builds a node's request handlers for blocks and records. Simulated nodes use them too."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ from map_reduce.messages.records import (
 )
 from map_reduce.server.job_handlers import RequestTable
 
-if TYPE_CHECKING:  # a node imports only one of the two
+# At run time, a node imports only one of these two modules.
+if TYPE_CHECKING:
     from map_reduce.dht.blocks.repair import BlockRepair
     from map_reduce.server.standalone import StandaloneRepair
 
@@ -53,12 +54,12 @@ def block_handlers(
     submit: Callable[[str, BlockRef], object],
     note_past: Callable[[Sequence[bytes]], object] = lambda lines: None,
 ) -> RequestTable:
-    """Return the handlers for requests about blocks, and about the end of a job that has some.
+    """Return the handlers for block requests and for EndJob, which deletes a job's blocks.
 
     Args:
-        carry_out: returns what handlers return for these steps.
-        submit: begins a job whose specification has come.
-        note_past: adds lines about ended jobs to the history.
+        carry_out: converts a procedure that uses the disk into the handler's return value.
+        submit: starts a job once its specification has been received.
+        note_past: adds entries for finished jobs to the history.
     """
 
     def put_piece(message: PutPiece) -> DiskSteps:
@@ -94,7 +95,7 @@ def block_handlers(
 
 
 def record_handlers(keep: Callable[[Any], Any], deletions: DeletedJobs) -> RequestTable:
-    """Return the handlers for requests about records. ``keep`` is that of the replica."""
+    """Return the handlers for record requests. ``keep`` is the local replica's request handler."""
 
     def handle_job_record(message: GetRecord | PrepareRecord | AcceptRecord) -> Any:
         if deletions.is_forgotten(names.job_of(message.name)):

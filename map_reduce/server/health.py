@@ -1,8 +1,8 @@
-"""Detects the problems of a node, for those who monitor it.
+"""Detects a node's health problems, and reports them to operators.
 
-Problems are of the node itself, its data and its cluster. The node reports them in its status and
-in its log: when a problem has lasted for some seconds, once a day while it lasts, and when it is
-over.
+A problem can concern the node itself, its data or its cluster. The node includes its problems in
+its status. It also logs a problem once it has lasted for a few seconds, once a day while it
+persists, and when it is resolved.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ log = logging.getLogger(__name__)
 INTERVAL_S = 2.0
 
 LOG_AFTER_S = 10.0
-"""A node that only restarts is back by then."""
+"""How long a problem must last before it is logged. A restarting node is back within this time."""
 
 PROBES_MAX = 2
-"""Missing nodes that are asked in one step."""
+"""Maximum number of missing nodes to probe per health check."""
 
 STUCK_AFTER_S = 60.0
-"""A round of a loop takes seconds, even if the node is busy and others are silent."""
+"""Duration after which a step of a periodic thread counts as stuck.
+
+A step takes only seconds, even if the node is busy and its peers are unresponsive.
+"""
 
 LOG_AGAIN_S = 24 * 3600.0
 DAY_S = 86400.0
@@ -47,7 +50,7 @@ ADVICE = {
     "certificates": "run map-reduce certs renew, and replace the old files with the files that it "
     "lists; if map-reduce up set up the cluster, run that again instead",
 }
-"""What to do about a problem; the text of a problem with the ring says this itself."""
+"""The suggested fix for each problem category. Ring problems include a fix in their own text."""
 
 SLURM_ADVICE = (
     "a Slurm job cannot replace a host, so it continues with the others; if it fails, resubmit it"
@@ -55,27 +58,28 @@ SLURM_ADVICE = (
 
 
 def advise(word: str) -> str:
-    """Say what to do about a category of problems, which is a key of :data:`ADVICE`."""
+    """Return the suggested fix for a problem category, which must be a key of :data:`ADVICE`."""
     is_about_lost_hosts = word in ("nodes", "records", "copies")
     return SLURM_ADVICE if is_about_lost_hosts and own_origin() == "slurm" else ADVICE[word]
 
 
 class Probe(NamedTuple):
-    """The outcome of asking a missing node; see :class:`MissingNode`."""
+    """The result of probing a missing node. :class:`MissingNode` describes the fields."""
 
     is_frozen: bool = False
     distrust: str = ""
 
 
 class NodeHealth:
-    """Checks a node for problems, and logs when they begin and end.
+    """Checks a node for problems, and logs when they appear and when they are resolved.
 
     Args:
         why_cut_off: see :class:`~map_reduce.dht.ring.service.RingService`.
-        expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
-        now_s: monotonic seconds.
-        loops: the node's loops, none of which should stop.
-        probe: asks a missing node.
+        expires_at_s: returns when the node's certificates expire, as Unix time, or None if it has
+            none.
+        now_s: returns the monotonic time in seconds.
+        loops: the node's periodic threads, which are checked for being stuck.
+        probe: pings a missing node.
     """
 
     def __init__(
@@ -102,12 +106,12 @@ class NodeHealth:
         self._probe = probe
         self._probes: dict[Address, Probe] = {}
         self._probe_index = 0
-        self._next_s: dict[str, float] = {}  # when to log each problem next
+        self._next_s: dict[str, float] = {}  # problem category -> time of its next log message
         self._have_ended = False
         self._logged: set[str] = set()
 
     def problems(self) -> tuple[HealthProblem, ...]:
-        """Return all present problems."""
+        """Return the node's current problems."""
         count = self._headcount.count()
         missing = self._list_missing(count)
         texts = {
@@ -125,7 +129,10 @@ class NodeHealth:
         )
 
     def step(self) -> None:
-        """Store records again if that is possible, and log changes. Called by one thread."""
+        """Run one health check, and log new and resolved problems. Not thread-safe.
+
+        If writing records has failed and the disk has free space again, this also rewrites them.
+        """
         if self._own.failure and not self._room.refusal():
             self._own.renew()
         self._probe_missing_nodes()
@@ -157,7 +164,7 @@ class NodeHealth:
         return f"this node cannot store records: {failure}" if failure else ""
 
     def _probe_missing_nodes(self) -> None:
-        """Ask the missing nodes, a few in each step, since one that runs needs another cure."""
+        """Probe a few missing nodes, because one that is still running needs a different fix."""
         count = self._headcount.count()
         missing = [address for address in count.missing if address not in count.addresses]
         probes = {address: self._probes.get(address, Probe()) for address in missing}
@@ -199,12 +206,12 @@ def _describe_count(count: NodeCount, missing: Sequence[MissingNode]) -> str:
 
 
 def have_expired(expires_at_s: float | None) -> bool:
-    """Whether certificates are no longer valid, so that nobody can talk to the node."""
+    """Return whether the node's certificates have expired, so that nobody can connect to it."""
     return expires_at_s is not None and expires_at_s <= time.time()
 
 
 def format_days(days: float) -> str:
-    """Return a time as text: ``in 3 days``, ``5 hours ago``."""
+    """Format a number of days as a relative time, such as ``in 3 days`` or ``5 hours ago``."""
     amount, unit = (abs(days), "day") if abs(days) >= 1 else (abs(days) * 24, "hour")
     span = f"{amount:.0f} {unit}{'' if round(amount) == 1 else 's'}"
     if not round(amount):

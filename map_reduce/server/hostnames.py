@@ -1,7 +1,7 @@
-"""Resolves the host names with which a node is started.
+"""Resolves the host names in a node's configuration.
 
-In a container service, a name can appear late and can stand for many nodes. A *seed* is the address
-or name of a node that another node joins.
+In a container service, a DNS name can take a while to appear, and can resolve to many nodes. A
+*seed* is the address or host name of a node through which another node joins the ring.
 """
 
 from __future__ import annotations
@@ -20,37 +20,39 @@ from map_reduce.messages.identifiers import Address
 log = logging.getLogger(__name__)
 
 NAME_S_MAX = 60.0
-"""The name of a new container can take seconds to appear, and failed lookups are cached for 30
-s."""
+"""How long to wait for a host name to become resolvable.
+
+A new container's name can take seconds to appear, and failed lookups are cached for 30 seconds.
+"""
 
 NAME_RETRY_S = 1.0
 SEEDS_AT_A_TIME = 4
 
 LOOK_UP_S_MIN, LOOK_UP_S_MAX = 2.0, 60.0
-"""Between two lookups of the seeds' names."""
+"""Minimum and maximum interval between lookups of the seeds' host names."""
 
 ANSWER_S_MAX = 1.0
 
 AUTO = "auto"
-"""Used instead of a host: the address of this machine's own name."""
+"""Special host value that stands for the IP address of this machine's host name."""
 
 Resolve = Callable[[str], Sequence[str]]
 
 
 def resolve_host(host: str) -> Sequence[str]:
-    """Return the addresses of a name, in a fixed order; an address returns itself. Raises
-    OSError."""
+    """Return a host's sorted IP addresses. An IP address resolves to itself. Raises OSError."""
     resolved = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return sorted({str(sockaddr[0]) for *_, sockaddr in resolved})
 
 
 def resolve_own_host(host: str, resolve: Resolve = resolve_host) -> Sequence[str]:
-    """Return those addresses of a name that this machine has; an address returns itself.
+    """Return the IP addresses of a host name that belong to this machine.
 
-    After a pod has moved, name servers can still return its former address for a while.
+    An IP address resolves to itself. After a pod has moved, DNS servers can keep returning its old
+    address for a while.
 
     Raises:
-        OSError: the name has no address, or only addresses of other machines.
+        OSError: the name does not resolve, or resolves only to other machines.
     """
     resolved = resolve(host)
     own = [address for address in resolved if address == host or is_own_address(address)]
@@ -60,10 +62,10 @@ def resolve_own_host(host: str, resolve: Resolve = resolve_host) -> Sequence[str
 
 
 def own_host(host: str, resolve: Resolve = resolve_host) -> str:
-    """Return the host to listen on: ``host`` itself, or the address that ``auto`` stands for.
+    """Return the host to listen on, replacing ``auto`` with this machine's IP address.
 
     Raises:
-        ConfigError: this machine's name has no address that other machines can reach.
+        ConfigError: this machine's host name has no address that other machines can reach.
     """
     if host != AUTO:
         return host
@@ -87,10 +89,10 @@ def await_name(
     now_s: Callable[[], float] = time.monotonic,
     wait_s: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Return as soon as one of these names has an address.
+    """Wait until at least one of the host names can be resolved.
 
     Raises:
-        ConfigError: after ``NAME_S_MAX`` no name has an address.
+        ConfigError: none of the names could be resolved within ``NAME_S_MAX``.
     """
     names = list(hosts)
     until_s = now_s() + NAME_S_MAX
@@ -114,9 +116,9 @@ def await_name(
 
 
 def expand_seeds(seeds: Sequence[Address], resolve: Resolve = resolve_host) -> list[Address]:
-    """Return the seeds, with each name that has several addresses preceded by these addresses.
+    """Return the seeds, with a name's IP addresses inserted before it if it has more than one.
 
-    A name that cannot be looked up stays as it is: the other seeds can be enough.
+    A name that cannot be resolved is kept unchanged, because the other seeds may be sufficient.
     """
     resolved: dict[Address, None] = {}
     for seed in seeds:
@@ -131,20 +133,20 @@ def expand_seeds(seeds: Sequence[Address], resolve: Resolve = resolve_host) -> l
 
 
 def _resolve_with_timeout(resolver: Resolver) -> Resolve:
-    """Return a function that resolves names, and fails if the name server is silent for a
-    second."""
+    """Return a resolve function that fails if the DNS server does not respond within a second."""
     return lambda host: sorted(resolver.addresses(host, time.monotonic() + ANSWER_S_MAX))
 
 
 class SeedResolver:
-    """Looks up the names of seeds again from time to time.
+    """Periodically resolves the seeds' host names again, so that separate rings find each other.
 
-    At the start a name can lack nodes, and a node that is behind the name itself reaches only
-    itself by it. So a ring that began apart is found by the addresses of its nodes.
+    At startup, a name may not resolve to all nodes yet. Also, a node that is itself behind the name
+    reaches only itself through it. A ring that formed separately is therefore found through the IP
+    addresses of its nodes.
 
     Args:
-        seeds: only those with host names are used.
-        remember: called with some of the addresses behind the names.
+        seeds: the node's seeds. Those that are IP addresses are ignored.
+        remember: called with a sample of the resolved addresses.
     """
 
     def __init__(
@@ -159,12 +161,12 @@ class SeedResolver:
         self._pause_s = LOOK_UP_S_MIN
 
     def step(self) -> None:
-        """Look up some of the names, and remember some nodes behind them."""
+        """Resolve a sample of the host names, and pass a sample of the results to ``remember``."""
         names = random.sample(self.names, min(len(self.names), SEEDS_AT_A_TIME))
         resolved = expand_seeds(names, self._resolve)
         self._remember(random.sample(resolved, min(len(resolved), SEEDS_AT_A_TIME)))
         self._pause_s = min(LOOK_UP_S_MAX, 2 * self._pause_s)
 
     def pause_s(self) -> float:
-        """Seconds to wait until the next lookup."""
+        """Return the number of seconds until the next lookup."""
         return self._pause_s

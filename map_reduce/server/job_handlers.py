@@ -1,6 +1,6 @@
-"""Connects a node's masters and executor to its requests and its periodic work.
+"""Defines the request handlers and periodic work of a node's masters and task runner.
 
-Real nodes and simulated ones use the same tables.
+Real and simulated nodes use the same tables.
 """
 
 from __future__ import annotations
@@ -38,17 +38,20 @@ from map_reduce.scheduling.runner.runner import Executor
 from map_reduce.system.names import user_name
 
 RequestTable = dict[type[Message], Callable[[Any], Any]]
-"""The handler for each kind of request. It returns the answer; in the simulators, a handler that
-uses the disk returns steps that do so in virtual time."""
+"""Maps each request type to its handler, which returns the reply.
+
+In the simulators, a handler that uses the disk instead returns a procedure, which runs in virtual
+time.
+"""
 
 SIGNS_OF_LIFE_INTERVAL_S = 0.25
 
 
 class PeriodicWork(NamedTuple):
-    """Work that a node repeats for as long as it runs.
+    """Work that a node repeats for as long as it is running.
 
     Args:
-        pause_s: returns the time until the next round.
+        pause_s: returns the number of seconds until the next run.
     """
 
     steps: Callable[[], Steps[None]]
@@ -56,14 +59,13 @@ class PeriodicWork(NamedTuple):
 
 
 class JobHandlers(NamedTuple):
-    """The part of a node that deals with jobs: the masters of its own jobs, and its attempts at the
-    tasks of any job."""
+    """A node's job components: the masters of its own jobs, and the task runner for all jobs."""
 
     masters: MasterRegistry
     attempts: Executor
 
     def answers(self) -> RequestTable:
-        """Return the handler of each request about jobs."""
+        """Return the handlers for all job-related requests."""
         masters, attempts = self.masters, self.attempts
 
         def receive(report: AttemptReport | AttemptsRunning) -> Answer:
@@ -73,7 +75,7 @@ class JobHandlers(NamedTuple):
             SubmitJob: lambda m: masters.submit(m.job_id, m.spec),
             GetJob: lambda m: masters.of(m.job_id).status(m),
             GetTasks: lambda m: masters.of(m.job_id).tasks(m),
-            # Without a certificate, only this node's user can connect.
+            # An empty ``by`` means token authentication, which only this node's user can pass.
             CancelJob: lambda m: masters.cancel(m.job_id, m.by or user_name()),
             ReleaseJob: masters.release,
             MarkFetched: masters.watcher.mark_fetched,
@@ -89,7 +91,7 @@ class JobHandlers(NamedTuple):
         }
 
     def has_jobs(self) -> bool:
-        """Whether :meth:`rounds` can have anything to do."""
+        """Return whether the periodic work in :meth:`rounds` might have anything to do."""
         return self.masters.has_jobs or self.masters.watcher.has_jobs or self.attempts.has_jobs
 
     def rounds(self) -> Mapping[str, PeriodicWork]:
@@ -110,6 +112,6 @@ class JobHandlers(NamedTuple):
         self.masters.announce_ends()
 
     def end(self, job_id: str, blocks: bool) -> None:
-        """Forget an ended job; with ``blocks``, its data is no longer needed either."""
+        """Clean up a finished job. ``blocks`` means that its data is no longer needed either."""
         self.attempts.end_job(job_id, blocks=blocks)
         self.masters.over(job_id, blocks=blocks)

@@ -1,4 +1,4 @@
-"""Reconciles the record of an ended job with the node's history."""
+"""Reconciles a finished job's DHT record with the node's job history."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ log = logging.getLogger(__name__)
 
 
 def record_unreported_end(history: History, own: LocalReplica, job_id: str) -> None:
-    """Copy a job's end from its record to the history, before the record is deleted. The master can
-    have died before it reported the end."""
+    """Copy a job's outcome from its record to the history, before the record is deleted.
+
+    This is needed because the master may have died before it reported the outcome.
+    """
     if history.knows(job_id):
         return
     try:
@@ -27,8 +29,11 @@ def record_unreported_end(history: History, own: LocalReplica, job_id: str) -> N
 
 
 def final_value(history: History, own: LocalReplica, job_id: str) -> bytes | None:
-    """Return the value of an ended job's record, if this node has it. A majority has certainly
-    accepted the value only if the history has the same end."""
+    """Return the final value of a finished job's record, or None if this node cannot confirm it.
+
+    The local replica's value is only known to be accepted by a majority if the history contains the
+    same outcome.
+    """
     value = own.value_of(job_id)
     past = entry_from_record(job_id, value)
     return value if past is not None and history.has(past) else None

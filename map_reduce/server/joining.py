@@ -1,7 +1,7 @@
-"""Makes a starting node a member of a ring.
+"""Joins a starting node to a ring.
 
-The node joins the ring of its seeds. Without seeds, or if none of them answers, it returns to the
-ring that its data folder remembers. If there is no ring to join, it creates one.
+The node joins the ring of its seeds. If it has no seeds, or none of them responds, it rejoins the
+ring that is saved in its data folder. If there is no ring to join, it creates one.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from map_reduce.util import hints
 log = logging.getLogger(__name__)
 
 OTHERS_ASKED_MAX = 3
-"""A node that returns asks this many nodes of its last ring, each for a second."""
+"""Maximum number of former peers that a restarted node tries to rejoin, for one second each."""
 
 START_S_MAX = 3.0
-"""How long a node waits for the start of the nodes that it is to join."""
+"""How long a joining node waits for its seeds to start."""
 
 
 class RingJoiner:
     """Joins, rejoins or creates a ring, and sets the node's cluster id.
 
     Args:
-        answer_requests: makes the node serve its port. It is called when the cluster id is known.
+        answer_requests: starts serving the node's port. It is called once the cluster id is known.
     """
 
     def __init__(
@@ -54,14 +54,14 @@ class RingJoiner:
         self._address = peers.member.address
 
     def enter(self, seeds: Sequence[Address], last: LastRing, *, found: bool) -> None:
-        """Return when the node is a member of a ring.
+        """Join or create a ring, and return once the node is a member.
 
         Args:
-            found: create a ring if no seed is in one (``bootstrap.py``).
+            found: whether to create a ring if none of the seeds is in one (see ``bootstrap.py``).
 
         Raises:
             ConfigError: the ring's settings differ from this node's.
-            ClusterError: no seed could be joined.
+            ClusterError: none of the seeds could be joined.
         """
         if found:
             join_or_create(self._address, seeds, self._join, lambda: self._create(seeds))
@@ -76,7 +76,7 @@ class RingJoiner:
             self._create(others, last.cluster_id if others else "")
 
     def _rejoin(self, last: LastRing) -> bool:
-        """Join the node's last ring again, if some of its nodes are still there."""
+        """Try to rejoin the node's previous ring, and return whether that succeeded."""
         for address in last.others(self._address, self._config.cluster_id)[:OTHERS_ASKED_MAX]:
             try:
                 remote = self._peers.request(address, GetCluster(), Cluster, timeout_s=1.0)
@@ -88,7 +88,7 @@ class RingJoiner:
         return False
 
     def _create(self, seeds: Sequence[Address] = (), cluster_id: str = "") -> None:
-        """Begin a ring. If one of ``seeds`` begins one too, the two rings merge."""
+        """Create a ring. If one of the ``seeds`` also creates one, the two rings merge."""
         self._peers.cluster_id = self._config.cluster_id or cluster_id or uuid.uuid4().hex
         self._ring.create(seeds)
         self._answer_requests()
@@ -104,8 +104,7 @@ class RingJoiner:
         self._ring.join(seeds)
 
     def _fetch_cluster_id(self, seeds: Sequence[Address], start_s_max: float) -> str:
-        """Return the cluster id of the ring behind ``seeds``; its settings must equal this
-        node's."""
+        """Return the cluster id of the seeds' ring, after checking that its settings match ours."""
         try:
             seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:

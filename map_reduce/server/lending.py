@@ -1,4 +1,4 @@
-"""Makes the parts of a node that loops need. A script that only loops makes no others."""
+"""Creates the node components that loops need. A script that only runs loops needs no others."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 
 
 class LendingParts(NamedTuple):
-    """A node's lender, and the parts that its loops share with its jobs. Close the history."""
+    """A node's lender, and the components that its loops share with its jobs.
+
+    The owner must close ``history``.
+    """
 
     lender: Lender
     history: History
@@ -37,12 +40,12 @@ class LendingParts(NamedTuple):
 
 
 class RingHooks(NamedTuple):
-    """What only a node in a ring does for loops.
+    """The callbacks for loops that only a node in a ring provides.
 
     Attributes:
-        refusal: returns why its disk cannot take data now, or "".
-        announce: tells all nodes the id of a loop that has ended, and its line in the history.
-        take_kept: as in :class:`LenderHooks`.
+        refusal: returns why the node's disk cannot accept data right now, or "" if it can.
+        announce: broadcasts a finished loop's id and history entry to all nodes.
+        take_kept: see :class:`LenderHooks`.
     """
 
     refusal: Callable[[], str]
@@ -57,7 +60,7 @@ def open_lending(
     ring: RingHooks | None,
     get_cache: Callable[[], CacheStore],
 ) -> LendingParts:
-    """Make these parts. ``ring`` is None for a node in a script."""
+    """Create a node's lender and the components it uses. ``ring`` is None for an embedded node."""
     history = _open_history(config, workers.scratch, alone=ring is None)
     printed = PrintedLines()
     done = WorkCounter()
@@ -69,19 +72,19 @@ def open_lending(
             ring.announce(job.job_id, line)
 
     def open_writer(job_id: str, calls: CallWork) -> AnswerWriter:
-        from map_reduce.cache.call_results.writer import (
-            AnswerWriter,  # late: few loops have a cache
-        )
+        # Import the cache modules lazily, because few loops use the cache.
+        from map_reduce.cache.call_results.writer import AnswerWriter
         from map_reduce.cache.store import EntryOwner
 
         owner = EntryOwner(job_id, calls.label)
         return AnswerWriter(get_cache(), calls.limits.cache_key, owner, workers.scratch.path)
 
     def open_reader(key: str) -> AnswerReader:
-        from map_reduce.cache.call_results.reader import AnswerReader  # late: as above
+        from map_reduce.cache.call_results.reader import AnswerReader
 
         return AnswerReader(get_cache(), key)
 
+    # Calling str() returns "", so an embedded node never rejects data.
     refusal = str if ring is None else ring.refusal
     hooks = LenderHooks(
         changes.note,
@@ -100,7 +103,7 @@ def open_lending(
 
 
 def _open_history(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> History:
-    """Open the history of ended jobs; a node in a script uses the user's own history."""
+    """Open the node's job history. By default, an embedded node uses the user's own history."""
     if config.data_folder is not None:
         folder = config.data_folder / "history"
     else:

@@ -1,4 +1,4 @@
-"""Keeps the last lines of a node's log, so that people can read them without its machine."""
+"""Buffers a node's latest warnings, so that users can read them without access to its machine."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from map_reduce.errors import shortened
 from map_reduce.util.redaction import redact_links
 
 LINES_MAX = 10
-"""They are a part of every status of the node."""
+"""Maximum number of buffered log lines. It is small because every node status includes them."""
 
 LINE_CHARACTERS_MAX = 400
 
 
 class WarningBuffer(logging.Handler):
-    """Notes the warnings and errors of a logger, each with its time in seconds since 1970."""
+    """A logging handler that keeps the latest warnings and errors, with their Unix timestamps."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -26,5 +26,5 @@ class WarningBuffer(logging.Handler):
         self._lines.append((record.created, text.encode(errors="backslashreplace").decode()))
 
     def lines(self) -> tuple[tuple[float, str], ...]:
-        """Return the lines, the oldest first."""
+        """Return the buffered log lines, oldest first."""
         return tuple(self._lines.copy())

@@ -1,4 +1,5 @@
-"""Adds loops to a node's answers: to their scripts, and to people who take them for jobs."""
+"""Adds a node's handlers for loops, and lets users inspect and cancel loops as if they were
+jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from map_reduce.system.names import user_name
 
 
 def with_loops(jobs: RequestTable, lender: Lender, me: Member) -> RequestTable:
-    """Return the handlers for jobs, which also answer for the loops that this node shows."""
+    """Return the job handlers, extended to cover the loops on this node."""
     board = lender.board
 
     def end(message: CancelJob | ReleaseJob) -> Message:

@@ -1,7 +1,7 @@
-"""Writes a node's metrics in the format of Prometheus, with its official client.
+"""Exports a node's metrics in the Prometheus format, using the official client library.
 
-Each node reports its own metrics, so their sums are those of the cluster. A node's blocks are those
-in its own arc of the ring, and its jobs are those whose master it is.
+Each node reports only its own metrics, so summing them gives the cluster's totals. A node counts
+the blocks in its own arc of the ring, and the jobs that it is the master of.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ PROBLEMS = ("ring", "records", "copies", "disk", "nodes", "certificates")
 
 
 def exposition(vitals: Vitals, accept: str) -> tuple[bytes, str]:
-    """Return the text and its content type.
+    """Render the node's metrics, and return the response body and its content type.
 
     Args:
-        accept: the content types that the client accepts, as in HTTP.
+        accept: the value of the request's Accept header.
     """
     registry = CollectorRegistry()
     registry.register(_NodeCollector(vitals))

@@ -1,13 +1,14 @@
-"""Serves a node's ``/health`` and ``/metrics``, for supervisors and Prometheus.
+"""Serves a node's ``/health`` and ``/metrics`` endpoints, for supervisors and Prometheus.
 
-    client ─▶ WebServer ──▶ LatestVitals ──▶ Node.vitals, in one thread of its own
+    client ─▶ WebServer ──▶ LatestVitals ──▶ Node.vitals, in a dedicated thread
                                  │
-                                 └─ none in time: this node is frozen
+                                 └─ timeout: this node is frozen
 
-Clients get an answer in time, even if the node is stuck: no thread that answers takes a lock of the
-node. All clients at one time share one snapshot of the node, and without clients there is none.
+Clients get a timely response even if the node is stuck, because the HTTP threads never take any of
+the node's locks. Concurrent clients share one snapshot of the node, and no snapshots are taken
+while there are no clients.
 
-Clients are not authenticated. So the answers contain nothing of users: no names, texts or
+Clients are not authenticated, so the responses contain no user data: no names, messages or
 addresses.
 """
 
@@ -37,7 +38,10 @@ FRESH_S = 1.0
 """How long a snapshot of the node stays valid."""
 
 REFRESH_S_MAX = 5.0
-"""Longer than a node waits for its answer to itself (``timeouts.ITSELF_S_MAX``)."""
+"""How long a client waits for a new snapshot.
+
+This must exceed the timeout of the node's request to itself (``timeouts.ITSELF_S_MAX``).
+"""
 
 REQUESTS_MAX = 16
 REQUEST_S_MAX = 10.0
@@ -46,10 +50,10 @@ TEXT = "text/plain; charset=utf-8"
 
 
 class LatestVitals:
-    """The state of the node, fetched when a client asks. Safe to use from many threads.
+    """A cached snapshot of the node's state, refreshed on demand. Thread-safe.
 
     Args:
-        read_vitals: returns the state; can take long, or raise ClusterError.
+        read_vitals: takes a snapshot. It can block for a long time, or raise ClusterError.
     """
 
     def __init__(self, read_vitals: Callable[[], Vitals]) -> None:
@@ -61,7 +65,7 @@ class LatestVitals:
         self._vitals: Vitals | None = None
 
     def get(self) -> Vitals | None:
-        """Return the state; None if the node does not answer."""
+        """Return a recent snapshot, or None if the node does not respond."""
         with self._changed:
             if time.monotonic() - self._refreshed_s < FRESH_S:
                 return self._vitals
@@ -88,7 +92,7 @@ class LatestVitals:
 
 
 class MonitoringResponse(NamedTuple):
-    """An HTTP answer."""
+    """An HTTP response."""
 
     status: HTTPStatus
     content_type: str
@@ -96,14 +100,16 @@ class MonitoringResponse(NamedTuple):
 
 
 class MonitoringServer:
-    """An HTTP server that answers as long as it is open, even before the node starts and while it
-    ends.
+    """The HTTP server for health checks and metrics.
+
+    It responds for as long as it is open, even before the node has started and while it is shutting
+    down.
 
     Args:
-        at: where to listen; port 0 takes a free one.
+        at: the address to listen on. Port 0 selects a free port.
 
     Raises:
-        ConfigError: the server cannot listen there.
+        ConfigError: the server cannot listen on the address.
     """
 
     def __init__(self, at: Address) -> None:
@@ -121,11 +127,11 @@ class MonitoringServer:
         self.address = Address(at.host, self._server.server_port)
 
     def watch(self, read_vitals: Callable[[], Vitals]) -> None:
-        """Answer from now on with the state of this node."""
+        """Start reporting the node's state, as returned by ``read_vitals``."""
         self._latest = LatestVitals(read_vitals)
 
     def leave(self) -> None:
-        """Answer from now on that there is no node, because it is about to end."""
+        """Start reporting the node as unavailable, because it is about to shut down."""
         latest = self._latest
         self._latest = None
         if latest is not None:
@@ -136,7 +142,7 @@ class MonitoringServer:
         self._server.close()
 
     def answer(self, path: str, accept: str) -> MonitoringResponse:
-        """Answer a GET request."""
+        """Return the response to a GET request for ``path``."""
         if path not in ("/health", "/alive", "/metrics"):
             return MonitoringResponse(
                 HTTPStatus.NOT_FOUND, TEXT, b"there are /health, /alive and /metrics\n"
@@ -181,7 +187,7 @@ class _MonitoringHandler(BaseHTTPRequestHandler):
         super().__init__(*details)
 
     def do_GET(self) -> None:
-        """Answer the request, and close the connection."""
+        """Send the response to a GET or HEAD request. The connection is then closed."""
         response = self._answer(self.path.partition("?")[0], self.headers.get("Accept") or "")
         self.send_response(response.status)
         self.send_header("Content-Type", response.content_type)
@@ -194,5 +200,5 @@ class _MonitoringHandler(BaseHTTPRequestHandler):
     do_HEAD = do_GET
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Log a request; the base class calls this."""
+        """Log a request at debug level. The base class would write it to stderr."""
         log.debug("monitoring: " + format, *arguments)

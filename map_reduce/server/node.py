@@ -1,24 +1,26 @@
-"""Runs a node, the member of a ring that stores data and runs jobs. ``components.py`` assembles it.
+"""Runs a node, which is a ring member that stores data and runs jobs.
+
+``components.py`` assembles its components.
 
     requests ──▶ Node.handle ──▶ Ring        (neighbours, lookups)
-                     │       ──▶ BlockStore  (pieces)
-                     │       ──▶ Repair      (copies)
-                     │       ──▶ Records     (the replica)
+                     │       ──▶ BlockStore  (chunks of blocks)
+                     │       ──▶ Repair      (replication)
+                     │       ──▶ Records     (the local replica)
                      │       ──▶ Masters     (jobs)
                      │       ──▶ Lender      (loops) ──┐
                      └─────────▶ Attempts ─────────────┴─▶ WorkerPool
-    loops:  ring maintenance · directory of nodes · heartbeats and housekeeping · repair ·
-            repair of records · watching the masters of other nodes' jobs · ticks of its own masters
+    periodic threads:  ring maintenance · node directory · heartbeats and housekeeping ·
+                       block repair · record repair · watching other nodes' masters · master ticks
 
-A node in a script has no neighbours: ``standalone.py`` has the few lines that it needs in place of
-the ring and the repair, and one thread runs its loops.
+An embedded node has no neighbours. It uses the small replacements for the ring and for repair in
+``standalone.py``, and runs all its periodic tasks in one thread.
 
-Simulated nodes have the same tables of what answers each request, and of what is done how often
-(:class:`JobHandlers`, ``handlers.py``).
+Simulated nodes use the same tables of request handlers and periodic work (:class:`JobHandlers`,
+``handlers.py``).
 
-Handlers answer from local state and never wait. All waiting happens in the loops, and in the
-threads of Masters and Attempts. If a client wants its answer held until there is news, the
-transport waits (``scheduling/master/long_poll.py``).
+Handlers respond from local state and never block. All waiting happens in the periodic threads, and
+in the threads of the masters and the task runner. For a client's long poll, the transport does the
+waiting (``scheduling/master/long_poll.py``).
 """
 
 from __future__ import annotations
@@ -87,7 +89,8 @@ from map_reduce.server.stores import resolve_data_folder
 from map_reduce.server.worker_pool import NodeWorkers
 from map_reduce.system.machine_load import LoadMeter
 
-if TYPE_CHECKING:  # a node imports what it needs of these: see ``components.py``
+# At run time, a node imports only those of these modules that it needs. See ``components.py``.
+if TYPE_CHECKING:
     from map_reduce.scheduling.master.long_poll import LongPolls
     from map_reduce.server.clustered import ClusterServices
     from map_reduce.server.snapshot import Vitals
@@ -95,31 +98,34 @@ if TYPE_CHECKING:  # a node imports what it needs of these: see ``components.py`
 log = logging.getLogger(__name__)
 
 SIZED_JOBS_MAX = 5000
-"""A status reports the sizes of at most this many jobs, the largest ones, to fit into a message."""
+"""Maximum number of jobs whose sizes a status reports, largest first, so that it fits a message."""
 
 
 DIRECTORY_INTERVAL_S = 1.0
 CACHE_INTERVAL_S = 1.0
-LOAD_INTERVAL_S = 10.0  # a reported load is the average over this time at most
+# The reported CPU load is an average over at most this interval.
+LOAD_INTERVAL_S = 10.0
 
 
 class Node:
-    """One node, which lives from construction to :meth:`close`.
+    """A node, which runs from its construction until :meth:`close` is called.
 
     Args:
-        transport: not listening yet; the node closes it.
-        join: addresses of members of the ring to join; empty for the first node of a ring.
-        found: begin the ring at this node's turn, if none of ``join`` is in one.
-        workers: already started for a node at this address; the node closes them.
-        lending: the parts that a script has made already for these workers.
-        alone: whether no other node can ever join, as in a user's own process.
-        expires_at_s: when the node's certificates end, in seconds since 1970; None if it has none.
-        log_lines: returns the last lines of its log, for its status.
-        stop_requested: set when a client asks the node to stop.
+        transport: a transport that is not listening yet. The node closes it.
+        join: addresses of members of the ring to join. Empty for the first node of a ring.
+        found: whether to create the ring on this node's turn, if no node in ``join`` is in one.
+        workers: workers that were already started for this address. The node closes them.
+        lending: the loop components that a script has already created for these workers.
+        alone: whether the node is embedded in a user's process, so that no other node can ever
+            join.
+        expires_at_s: returns when the node's certificates expire, as Unix time, or None if it has
+            none.
+        log_lines: returns the latest log lines, for the node's status.
+        stop_requested: an event that is set when a client asks the node to stop.
 
     Raises:
-        ConfigError: an address or setting cannot be used, or differs from the ring's.
-        ClusterError: no node of ``join`` could be joined; the message has all their answers.
+        ConfigError: an address or setting is invalid, or a setting differs from the ring's.
+        ClusterError: no node in ``join`` could be joined. The message includes all their errors.
     """
 
     def __init__(
@@ -146,18 +152,23 @@ class Node:
         self._lateness = LoadAllowance(self._clock)
         self._load = LoadMeter()
         self._transport = transport
-        self._closers = ExitStack()  # runs all of them in reverse, even if one fails
+        # Cleanup callbacks run in reverse order, and all of them run even if one fails.
+        self._closers = ExitStack()
         self._alone = alone
-        # An upgrade can replace the files while this node runs. And on a slow disk, each request
-        # for the status would time out, and its repetition would read them all again.
+        # Compute the digest once, at startup, because an upgrade can replace the files while the
+        # node is running. Also, on a slow disk every status request would time out, and each retry
+        # would read all the files again.
         self._code_digest = "" if self._alone else digest_code()
         self._expires_at_s = expires_at_s
         self._loops: list[PeriodicThread] = []
-        self._job_loops: Sequence[PeriodicThread] = ()  # they sleep while the node has no job
+        # These threads sleep while the node has no jobs.
+        self._job_loops: Sequence[PeriodicThread] = ()
         self._answers_requests = False
-        self._holds: LongPolls | None = None  # only clients elsewhere need it
+        # Only clients in other processes use long polls.
+        self._holds: LongPolls | None = None
         links = ShuffleLinks()
-        self._closers.callback(links.close)  # last, since it waits for calls to other nodes
+        # The links are closed last, because closing them waits for calls to other nodes.
+        self._closers.callback(links.close)
         self._closers.callback(transport.close)
         try:
             config = config or NodeConfig()
@@ -185,20 +196,22 @@ class Node:
             )
             self._answers = self._answer_table()
             self._start(join, found)
-            self._closers.callback(self.stop_calls)  # first, while answers can still be stored
+            # On shutdown, stop the calls first, while their results can still be stored.
+            self._closers.callback(self.stop_calls)
             if self.cluster.shared_cache_folder:
-                # The whole ring can be ending, and answers must not queue behind refused blocks.
+                # Close the blocks even earlier. The whole ring may be shutting down, and call
+                # results must not queue behind blocks that other nodes reject.
                 self._closers.callback(self.blocks.close)
         except BaseException:
             self.close()
             raise
 
     def _start(self, join: Sequence[Address], found: bool) -> None:
-        """Start to answer requests, and become a member of the ring."""
+        """Start serving requests, and join the ring."""
         if self._parts.repair.services is None:
             self._start_standalone()
             return
-        # Late: a script's node needs none of these.
+        # Import these here, because an embedded node does not need them.
         from map_reduce.scheduling.master.long_poll import LongPolls, holds_max
         from map_reduce.server.clustered import start_builder
         from map_reduce.server.joining import RingJoiner
@@ -233,7 +246,8 @@ class Node:
         self, services: ClusterServices, join: Sequence[Address], holds: LongPolls
     ) -> None:
         """Start a thread for each periodic task of a node in a ring."""
-        from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S  # late: see _start
+        # Import these here, because an embedded node does not need them.
+        from map_reduce.server.health import INTERVAL_S as HEALTH_INTERVAL_S
         from map_reduce.server.hostnames import SeedResolver
 
         kept = self._parts.local.kept
@@ -289,8 +303,8 @@ class Node:
         assert records is not None
         forget = records.step, lambda: FORGET_INTERVAL_S
         tasks = *self._job_tasks().values(), forget
-        # There is no other node, so none of these tasks has to wait, and one thread runs them all.
-        # It begins late, since a thread that has work delays the script.
+        # Without other nodes, none of these tasks can block, so one thread runs them all. It starts
+        # after a delay, because a busy thread would slow down the script.
         rounds = PeriodicThread("map-reduce-rounds", *tasks, after_s=SIGNS_OF_LIFE_INTERVAL_S)
         rounds.start()
         self._closers.callback(rounds.close)
@@ -303,17 +317,19 @@ class Node:
         return {name: (partial(step, steps), pause_s) for name, (steps, pause_s) in rounds}
 
     def _answer_requests(self) -> None:
-        if not self._answers_requests:  # a node can fail to join a ring, and then begin one
+        # This can be called twice, if a node fails to join a ring and then creates its own.
+        if not self._answers_requests:
             to_hold = None if self._holds is None else self._holds.to_hold
             self._transport.serve(self.handle, to_hold)
             self._answers_requests = True
 
     def close(self) -> None:
-        """Leave the ring and end all parts, in the reverse order of their start."""
+        """Leave the ring, and shut down all components in the reverse order of their startup."""
         self._closers.close()
 
     def stop_calls(self) -> None:
-        """Stop the calls of this node's workers, and return when their answers are stored."""
+        """Stop the running calls of this node's workers, and wait until their results are
+        stored."""
         self._lender.stop_calls()
         self._parts.executor.attempts.stop_calls()
 
@@ -322,7 +338,7 @@ class Node:
         return self.peers.member.address
 
     def handle(self, request: Request) -> Message:
-        """Answer a request without waiting."""
+        """Handle a request without blocking, and return the reply."""
         if request.cluster_id and request.cluster_id != self.peers.cluster_id:
             return WrongCluster(self.peers.cluster_id)
         body = request.body
@@ -371,7 +387,8 @@ class Node:
         return check_files(files, on_any_device=bool(self.cluster.shared_cache_folder))
 
     def _describe_packages(self, request: GetPackages) -> Message:
-        from map_reduce.server.packages import describe_packages  # late: not for an embedded node
+        # Import this here, because an embedded node does not need it.
+        from map_reduce.server.packages import describe_packages
 
         return describe_packages(request, has_slots=self.config.slots > 0)
 
@@ -423,14 +440,17 @@ class Node:
         return self._parts.masters.lines() + self._lender.board.lines()
 
     def vitals(self) -> Vitals:
-        """Return the state of this node. The node sends itself a request through its own port, to
-        notice delays that other nodes would see.
+        """Return a snapshot of this node's state for monitoring.
+
+        The node sends itself a request through its own port, to detect delays that other nodes
+        would see.
 
         Raises:
-            ClusterError: the node does not answer, although its certificates are valid.
+            ClusterError: the node does not respond, although its certificates are valid.
         """
-        from map_reduce.server.health import have_expired  # late: scripts' nodes are not asked
-        from map_reduce.server.snapshot import Vitals  # late: scripts' nodes are not asked
+        # Import these here, because embedded nodes are not monitored.
+        from map_reduce.server.health import have_expired
+        from map_reduce.server.snapshot import Vitals
 
         me = identifier_bytes(self.peers.member.identifier)
         request = Request(self.peers.cluster_id, None, FindSuccessor(me))
@@ -484,6 +504,7 @@ class Node:
         services.node_counter.update(node.member for node in self._parts.ring.directory.nodes)
 
     def follow_remote_workers(self) -> None:
-        """Give jobs as many slots as the workers on another cluster have at each moment."""
+        """Keep this node's slot count in sync with the capacity of an external cluster's
+        workers."""
         if self._parts.local.remote_workers is not None:
             self._parts.local.remote_workers.follow(self._parts.ring.directory.resize)

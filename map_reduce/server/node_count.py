@@ -1,14 +1,14 @@
-"""Counts the nodes of a cluster, and remembers how many there should be.
+"""Counts the nodes of a cluster, and tracks how many are expected.
 
-There should be as many as this node has seen, until an operator accepts fewer.
+The expected number is the highest that this node has seen, until an operator accepts fewer.
 
-A node that was stopped is expected back, since its data folder still has its data: supervisors
-stop nodes to start them again. Without a data folder a node leaves for good. A node assumes that
-the others are like itself.
+A stopped node is expected to return, because its data folder still holds its data, and supervisors
+stop nodes in order to restart them. A node without a data folder leaves permanently. Each node
+assumes that the others are configured like itself in this respect.
 
-After a stop of all nodes, as by a reboot, one of them may not come back, and others can have its
-address. So the number is kept in the data folder, with each node's address and the identity of
-its records.
+After all nodes have stopped, for example in a reboot, one of them may not return, and another node
+may take its address. So the expected number is saved in the data folder, along with each node's
+address and the identity of its record store.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ FILE_NAME = "nodes"
 
 
 class LastRing(msgspec.Struct, frozen=True):
-    """A node's ring when it was last complete.
+    """The membership of a node's ring at the last time that no node was missing.
 
     Attributes:
-        wanted: how many nodes there should be.
-        identities: those of the nodes' records, by address; 0 if unknown.
-        missing_since_s: when each absent node was first missed, in seconds since 1970.
+        wanted: the expected number of nodes.
+        identities: the identity of each node's record store by address, or 0 if it is unknown.
+        missing_since_s: when each absent node was first found missing, as Unix time.
     """
 
     wanted: int = 0
@@ -45,8 +45,11 @@ class LastRing(msgspec.Struct, frozen=True):
     missing_since_s: dict[str, float] = {}
 
     def others(self, me: Address, cluster_id: str) -> tuple[Address, ...]:
-        """Return the other nodes, if this one is still at its address and is not configured for
-        another cluster. At another address it can be a copy, which must not meet the original."""
+        """Return the addresses of the ring's other nodes, so that this node can rejoin them.
+
+        The result is empty if this node is configured for another cluster, or if its address has
+        changed. At a new address, the node could be a clone, which must not meet the original.
+        """
         if str(me) not in self.identities or cluster_id not in ("", self.cluster_id):
             return ()
         return tuple(
@@ -57,14 +60,14 @@ class LastRing(msgspec.Struct, frozen=True):
 
 
 class NodeCount(NamedTuple):
-    """The nodes at one moment.
+    """A snapshot of which nodes are present and which are missing.
 
     Attributes:
-        here: how many there are.
-        wanted: how many there should be.
-        missing: the last addresses of the others; empty if these are unknown.
-        addresses: of those that are here.
-        since_s: when each of ``missing`` was first missed, in seconds since 1970.
+        here: the number of nodes that are present.
+        wanted: the expected number of nodes.
+        missing: the last known addresses of the missing nodes, or empty if they are unknown.
+        addresses: the addresses of the nodes that are present.
+        since_s: when each node in ``missing`` was first found missing, as Unix time.
     """
 
     here: int
@@ -75,15 +78,16 @@ class NodeCount(NamedTuple):
 
 
 class NodeCounter:
-    """Compares the members of the ring with the expected ones. A loop calls :meth:`update`; any
-    thread can call the other methods.
+    """Compares the ring's current members with the expected members.
+
+    One periodic thread calls :meth:`update`. The other methods can be called from any thread.
 
     Args:
-        has_left: returns whether a member has announced that it leaves.
-        folder: the node's data folder; None if the node keeps nothing.
-        find_identities: asks members for the identities of their records; those that do not answer
-            are left out.
-        cluster_id: returns the id of the ring.
+        has_left: returns whether a member has announced its departure.
+        folder: the node's data folder, or None if the node persists nothing.
+        find_identities: queries members for the identities of their record stores. Members that do
+            not respond are omitted.
+        cluster_id: returns the ring's cluster id.
     """
 
     def __init__(
@@ -98,7 +102,7 @@ class NodeCounter:
         self._cluster_id = cluster_id
         self._path = None if folder is None else folder / FILE_NAME
         self._lock = threading.Lock()
-        self._seen: dict[Member, int] = {}  # and their identities; 0 if unknown
+        self._seen: dict[Member, int] = {}  # current member -> its identity, or 0 if unknown
         self._vanished: set[Member] = set()
         self._accepted = False
         self.last = self._saved = self._read()
@@ -116,8 +120,11 @@ class NodeCounter:
         return tuple(self.last.missing_since_s.get(str(address), now_s) for address in missing)
 
     def _missing(self) -> tuple[Address, ...]:
-        """The last addresses of the missing nodes. A node that is here is known by its identity,
-        as nodes can have exchanged their addresses, or else by its address."""
+        """Return the last known addresses of the missing nodes, or () if they cannot be determined.
+
+        Present nodes are matched by identity first, because nodes may have swapped addresses, and
+        otherwise by address.
+        """
         last = dict(self.last.identities)
         moved = {known: address_text for address_text, known in last.items() if known}
         new = []
@@ -135,7 +142,7 @@ class NodeCounter:
         return tuple(map(Address.parse, last)) if right else ()
 
     def places(self) -> dict[int, Address]:
-        """Where the records of each identity were when no node was missing."""
+        """Return the address of each record store identity, as of the last complete ring."""
         return {
             known: Address.parse(address_text)
             for address_text, known in self.last.identities.items()
@@ -143,7 +150,11 @@ class NodeCounter:
         }
 
     def update(self, members: Iterable[Member]) -> None:
-        """Note the present members. Save them if no node is missing, or else since when."""
+        """Record the ring's current members.
+
+        If no node is missing, they are saved as the complete ring. Otherwise, the time at which
+        each absent node went missing is saved.
+        """
         now = sorted(members)
         known = {member: self._seen.get(member, 0) for member in now}
         if unknown := tuple(member for member, identity in known.items() if not identity):
@@ -164,8 +175,11 @@ class NodeCounter:
             self._write()
 
     def accept(self) -> None:
-        """Accept the present number of nodes as complete. One that has just died can still be among
-        them, so the number at the next update is accepted too."""
+        """Accept the current number of nodes as the expected number.
+
+        A node that has just died may still be counted, so the count at the next update is accepted
+        too.
+        """
         with self._lock:
             self._accepted = True
             self._mark_complete()
@@ -181,7 +195,8 @@ class NodeCounter:
             return LastRing()
         try:
             text = self._path.read_bytes()
-            if text.strip().isdigit():  # of an earlier version
+            # Older versions stored only the number of nodes.
+            if text.strip().isdigit():
                 return LastRing(int(text))
             return json_decoder(LastRing).decode(text)
         except (OSError, msgspec.MsgspecError) as error:
@@ -189,7 +204,7 @@ class NodeCounter:
             return LastRing()
 
     def _write(self) -> None:
-        """Write the last ring if it has changed. If that fails, the next update tries again."""
+        """Save the last complete ring if it has changed. On failure, the next update retries."""
         if self._path is not None and self.last != self._saved:
             new = self._path.with_name(f"{FILE_NAME}.new")
             try:

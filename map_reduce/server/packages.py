@@ -1,4 +1,4 @@
-"""Tells clients which packages the workers of a node can import."""
+"""Reports to clients which packages a node's workers can import."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from map_reduce.util.hints import own_origin
 
 
 def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
-    """Answer without importing any package. Workers have the import path of their node."""
+    """Handle a GetPackages request without importing anything. Workers share the node's import
+    path."""
     found = find_versions(request.modules)
     borrowed = tuple(
         module for module, stamp in request.files if module not in found and sees_file(stamp)
     )
     distributions = list_distributions() if request.lists_all else {}
     if request.needed:
-        importlib.invalidate_caches()  # the user can just have followed the advice to install one
+        # The user may just have installed a package that was reported as missing.
+        importlib.invalidate_caches()
     absent = tuple(name for name in request.needed if not _can_find(name, request.script_path))
     return NodePackages(has_slots, found, borrowed, distributions, absent, own_origin())
 

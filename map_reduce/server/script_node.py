@@ -1,7 +1,7 @@
-"""Holds the node of a script, and makes most of it only when the script needs it.
+"""Provides a script's embedded node, most of which is only created on demand.
 
-Loops need the workers and their lender. The ring, the stores and the masters are for jobs, and
-take longer to import than a short script takes to run.
+Loops need only the workers and their lender. The ring, the stores and the masters are needed for
+jobs, and importing them takes longer than a short script takes to run.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ if TYPE_CHECKING:
     from map_reduce.server.node import Node
 
 STATUS_AFTER_S = 0.25
-"""The status file's thread begins late, since a thread that has work delays the script."""
+"""Delay before the status file's thread starts working, so that it does not slow the script."""
 
 
 class ScriptNode:
-    """A node in this process. Safe to use from many threads.
+    """An embedded node, which runs in the script's process. Thread-safe.
 
     Args:
-        workers: are closed with it, also if it cannot be made.
+        workers: the node's workers. They are closed with the node, or if its creation fails.
 
     Raises:
-        ConfigError: a setting cannot be used.
+        ConfigError: a setting is invalid.
     """
 
     def __init__(self, workers: NodeWorkers, cluster: ClusterConfig, config: NodeConfig) -> None:
@@ -61,13 +61,15 @@ class ScriptNode:
             closers.callback(self.lending.history.close)
             closers.callback(self._close_node)
             self._loop_answers = self.lending.lender.answers()
-            # A data folder can have jobs that are to go on.
+            # With a data folder, create the full node now, because there may be jobs to resume.
             self.cluster_id = (
                 self.whole.peers.cluster_id if config.data_folder else config.cluster_id
             )
             status_file = StatusFileWriter(self.handle, self.lending.printed)
             closers.callback(status_file.close)
-            if status_file.is_watched():  # at the script's exit, no thread could be started
+            # The final status needs the full node. Create it now, because its threads cannot be
+            # started while the script is exiting.
+            if status_file.is_watched():
                 self._node = self.whole
             task = status_file.step, lambda: STATUS_INTERVAL_S
             thread = PeriodicThread("map-reduce-status-file", task, after_s=STATUS_AFTER_S)
@@ -77,26 +79,27 @@ class ScriptNode:
 
     @property
     def whole(self) -> Node:
-        """The node with all its parts."""
+        """The full node, which is created on first access."""
         with self._lock:
             if self._node is None:
                 self._node = self._create_node()
             return self._node
 
     def handle(self, request: Request) -> Message:
-        """Answer a request, as :meth:`Node.handle` does."""
+        """Handle a request like :meth:`Node.handle`. Loop requests do not create the full node."""
         if (answer := self._loop_answers.get(type(request.body))) is not None:
             return answer(request.body)
         return (self._node or self.whole).handle(request)
 
     def stop_calls(self) -> None:
-        """Stop the calls of jobs and loops, and return when their answers are stored."""
+        """Stop the running calls of jobs and loops, and wait until their results are stored."""
         (self._node or self.lending.lender).stop_calls()
 
     def _create_node(self) -> Node:
         if self._is_closed:
             raise ClusterError("this ServerInterface was closed; create a new one")
-        with gc_paused():  # most of it is imports
+        # This is mostly imports, so garbage collection would be wasted work.
+        with gc_paused():
             from map_reduce.server.node import Node
 
             node = Node(

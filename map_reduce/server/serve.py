@@ -44,10 +44,18 @@ LOGGERS_OF_LOSSES = (
     *("workers.pool", "jobs.master", "jobs.executor.reporter"),
     *("records.repair", "blocks.repair", "server.health", "server.job_outcomes"),
 )
-"""These warn of lost workers and nodes, which is no news when a whole Slurm job ends."""
+"""The loggers that warn about lost workers and nodes.
+
+They are silenced on shutdown under Slurm, where such losses are expected because the whole job is
+ending.
+"""
 
 SIGNAL_CHECK_S = 0.5
-"""If the system gives a signal to another thread, its handler runs when the main thread wakes."""
+"""Interval at which the main thread wakes up to run signal handlers.
+
+If the OS delivers a signal to another thread, Python runs the handler only when the main thread
+wakes up.
+"""
 
 
 def serve(
@@ -60,35 +68,40 @@ def serve(
     lifeline: bool = False,
     show_output: Callable[[str, Sequence[WrittenLine]], None] | None = None,
 ) -> None:
-    """Run a node until it is told to stop; return when all its parts have ended.
+    """Run a node until it is asked to stop, and return once it has shut down.
 
     Args:
-        join: nodes of a ring, or names that stand for several nodes.
-        found: begin a ring if none of these nodes is in one: see ``bootstrap.py``.
-        ready_fd: a file descriptor; the node writes its address there once it is a member.
-        lifeline: stop when standard input ends, that is, when the process that started the node is
-            gone.
-        show_output: called with a job's id and the lines that its tasks write on this node.
-            Standard output is then left to these lines.
+        join: addresses of nodes in a ring, or host names that resolve to several nodes.
+        found: whether to create a ring if none of these nodes is in one. See ``bootstrap.py``.
+        ready_fd: a file descriptor to which the node writes its address once it has joined.
+        lifeline: whether to stop on EOF on standard input, which means that the process that
+            started the node has exited.
+        show_output: called with a job's id and the lines that its tasks print on this node.
+            Standard output is then reserved for these lines.
 
     Raises:
         ConfigError, ClusterError: the node could not start.
     """
     if hasattr(signal, "SIGUSR1") and (output := sys.__stderr__) is not None:
-        # SIGUSR1 prints the stack of each thread, to find out why a node does nothing. The threads
-        # must stand still for that, or the process can crash: so this is no faulthandler.register.
+        # SIGUSR1 dumps the stack of every thread, to diagnose a hanging node. We avoid
+        # faulthandler.register(), because dumping while the threads are running can crash the
+        # process.
         signal.signal(signal.SIGUSR1, lambda *_: faulthandler.dump_traceback(output))
-    raise_open_files_limit(OPEN_FILES_MAX)  # each waiting client is a connection
+    # Each waiting client holds a connection, and therefore a file descriptor.
+    raise_open_files_limit(OPEN_FILES_MAX)
     if config.host != AUTO:
         await_name([config.host], resolve_own_host)
-    if join and not found:  # otherwise the other nodes may not exist yet
+    # A node that can create the ring does not wait, because the other nodes may not exist yet.
+    if join and not found:
         await_name(seed.host for seed in join)
     stop = threading.Event()
-    hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []  # nohup
+    # Keep ignoring SIGHUP if the node was started with nohup.
+    hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []
     for number in (signal.SIGINT, signal.SIGTERM, *hangup):
         signal.signal(number, lambda *_: stop.set())
     if lifeline:
-        # A paused node has to be woken to stop. Its parent can pause it as soon as it is ready.
+        # A suspended node must be resumed before it can stop. Set this up early, because the parent
+        # can suspend the node as soon as it is ready.
         signal_on_close(0, signal.SIGCONT, os.getpid())
     own_credentials = credentials(config.certs_folder)
     config = dataclasses.replace(config, host=own_host(config.host))
@@ -148,13 +161,16 @@ def serve(
 
 
 def stop_s_max(config: NodeConfig) -> float:
-    """How long a node can take to stop: it hands over its records, then its blocks, then ends."""
+    """Return a node's shutdown timeout, which covers handing over records and blocks, and
+    exiting."""
     return 2 * config.handover_s_max + END_S_MAX
 
 
 def exit_within(seconds: float) -> None:
-    """Exit this process after this time, whatever it waits for. Otherwise a supervisor would kill
-    it soon after, and report a failure."""
+    """Force this process to exit after ``seconds``, even if its shutdown is blocked.
+
+    Otherwise, a supervisor would kill it soon afterwards and report a failure.
+    """
 
     def end() -> None:
         log.warning("stopping took longer than %g s, so this node exits immediately", seconds)
@@ -167,12 +183,12 @@ def exit_within(seconds: float) -> None:
 
 
 def _start_monitoring(config: NodeConfig) -> MonitoringServer | None:
-    """Start the monitoring server if the settings ask for it. Raises ConfigError if it cannot
-    listen."""
+    """Start the monitoring server if it is configured. Raises ConfigError if it cannot listen."""
     at = parse_metrics_address(config.metrics_address)
     if at is None:
         return None
-    from map_reduce.server.monitoring import MonitoringServer  # most nodes have none
+    # Import this here, because most nodes have no monitoring server.
+    from map_reduce.server.monitoring import MonitoringServer
 
     return MonitoringServer(at)
 
@@ -186,7 +202,8 @@ def _describe_access(own_credentials: Credentials) -> str:
 
 
 def _wait_for_lifeline(stop: threading.Event) -> None:
-    # sys.stdin would be locked by the waiting thread when the interpreter ends.
+    # Read from the file descriptor directly. Otherwise, this thread would still hold the lock of
+    # sys.stdin when the interpreter exits.
     with contextlib.suppress(OSError):
         while os.read(0, 1):
             pass

@@ -12,7 +12,8 @@ from map_reduce.system.paths import long_form
 
 
 def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSeen:
-    """Answer a client. ``on_any_device``: see :func:`sees_file`."""
+    """Report whether this node sees a client's files. See :func:`sees_file` for
+    ``on_any_device``."""
     others = [stamp for stamp in stamps if not sees_file(stamp, on_any_device=on_any_device)]
     if not others:
         return FilesSeen(True)
@@ -20,11 +21,11 @@ def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSee
 
 
 def sees_file(stamp: FileStamp, *, on_any_device: bool = False) -> bool:
-    """Whether this node has the very same file at that path. It can have grown since.
+    """Return whether the path refers to the same file on this node. The file may have grown.
 
     Args:
-        on_any_device: the nodes share a file system, to which each machine gives its own device
-            number. A file with another number must not have grown.
+        on_any_device: whether the nodes share a file system, to which each machine assigns its own
+            device number. If the device number differs, the file must not have grown.
     """
     try:
         status = os.stat(path := long_form(stamp.path))

@@ -9,15 +9,15 @@ from map_reduce.scheduling.runner.work_totals import WorkTotals
 
 
 class Vitals(NamedTuple):
-    """A node's state at one moment. It contains no data of users, and no addresses or paths.
+    """A snapshot of a node's state. It contains no user data, addresses or paths.
 
     Attributes:
-        problems: the kinds of problems, as in ``map-reduce ping``.
-        nodes_wanted: how many nodes there should be.
-        blocks_short: blocks in this node's arc that lacked a copy at the last check.
-        disk_free_bytes: of the disk with the least free space.
-        certificates_end_at_s: since 1970; None if the node has no certificates.
-        jobs: the number of jobs of which this node is the master, by phase.
+        problems: the categories of the current problems, as shown by ``map-reduce ping``.
+        nodes_wanted: the expected number of nodes.
+        blocks_short: the number of under-replicated blocks in this node's arc at the last check.
+        disk_free_bytes: the free space on the node's fullest disk.
+        certificates_end_at_s: when the certificates expire, as Unix time, or None without any.
+        jobs: the number of jobs that this node is the master of, by phase.
     """
 
     problems: tuple[str, ...]

@@ -1,9 +1,9 @@
-"""Replaces the ring and the repair in a script's own node, which never has neighbours.
+"""Provides minimal replacements for the ring and for repair in an embedded node.
 
-Without neighbours, there is nothing to maintain, to copy or to move. What is left are a few rules
-about jobs that have ended, which this module shares with the repair of blocks and the repair of
-records. It exists so that a short script need not import these two and the ring, which would take
-it 5 ms. All other nodes use ``clustered.py``, and so does a script's node with a data folder.
+An embedded node never has neighbours, so there is nothing to maintain, replicate or move. Only a
+few rules about finished jobs remain, which this module shares with block repair and record repair.
+It exists so that a short script does not have to import those two and the ring, which would take 5
+ms. All other nodes use ``clustered.py``, as does an embedded node with a data folder.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ if TYPE_CHECKING:
 
 
 class StandaloneRing:
-    """A ring of one node (the methods of :class:`~map_reduce.dht.ring.service.RingService` that it
-    needs)."""
+    """A ring with a single node.
+
+    It implements the subset of :class:`~map_reduce.dht.ring.service.RingService` that an embedded
+    node needs.
+    """
 
     def __init__(self, peers: Peers, clock: Clock, cluster: ClusterConfig) -> None:
         self._peers = peers
@@ -46,14 +49,15 @@ class StandaloneRing:
 
     @cached_property
     def _whole(self) -> RingService:
-        from map_reduce.server.clustered import build_ring  # late: for a quick start
+        # Import the real ring lazily, to keep startup fast.
+        from map_reduce.server.clustered import build_ring
 
         ring = build_ring(self._peers, self._clock, self._cluster)
         ring.create()
         return ring
 
     def handle(self, message: Message, sender: Member | None) -> Message | None:
-        """Answer a message of the ring; None for any other message."""
+        """Handle a ring message and return the reply. Return None for any other message."""
         if isinstance(message, FindSuccessor):
             return Route(True, (self._me,))
         return self._whole.handle(message, sender)
@@ -69,9 +73,11 @@ class StandaloneRing:
 
 
 class StandaloneRepair:
-    """Deletes the blocks of ended jobs (the methods of
-    :class:`~map_reduce.dht.blocks.repair.BlockRepair` that this needs). There are no copies to
-    repair."""
+    """Deletes the blocks of finished jobs on a single node, which has no replicas to repair.
+
+    It implements the subset of :class:`~map_reduce.dht.blocks.repair.BlockRepair` that an embedded
+    node needs.
+    """
 
     def __init__(
         self,
@@ -91,27 +97,29 @@ class StandaloneRepair:
         store.watch(changed)
 
     def handle(self, message: Message) -> No:
-        """Answer a node that compares its blocks with this one's."""
+        """Reject a repair request, because this node has no peers to compare blocks with."""
         return No("this node is the only one of its ring")
 
     def refuses(self, ref: BlockRef) -> No | None:
-        """The reason why a block must not be stored, or None."""
+        """Return a No reply if the block must not be stored, or None if it can be."""
         return self.deletions.refusal(ref, self._store.ref_of(ref.name), self._me)
 
     def ended(self, ended: EndedJob) -> None:
-        """Delete the blocks of an ended job, and let none of them come back."""
+        """Delete a finished job's blocks, and prevent them from being stored again."""
         self.deletions.note(ended)
         self._end_job(ended.job_id, ended.blocks)
 
     def problems(self) -> tuple[HealthProblem, ...]:
-        """Return the problems of such a node: it can only lack space."""
+        """Return the node's health problems. The only possible one is low disk space."""
         shortage = self._room.shortage()
         return (HealthProblem("disk", shortage),) if shortage else ()
 
 
 class StandaloneRecords:
-    """Forgets records of deleted jobs (for
-    :class:`~map_reduce.dht.records.repair.RecordRepair`)."""
+    """Purges the records of deleted jobs on a single node.
+
+    It replaces :class:`~map_reduce.dht.records.repair.RecordRepair` in an embedded node.
+    """
 
     def __init__(self, own: LocalReplica, config: NodeConfig) -> None:
         self._own = own
@@ -119,11 +127,10 @@ class StandaloneRecords:
         self._has_begun = False
 
     def step(self) -> None:
-        """Forget old records, except at the first call, when there are none."""
+        """Purge expired records. The first call does nothing, because none can have expired yet."""
         if self._has_begun:
-            from map_reduce.dht.records.repair import (
-                forget_expired_names,  # late: short scripts do not need it
-            )
+            # Import this lazily, because short scripts exit before they need it.
+            from map_reduce.dht.records.repair import forget_expired_names
 
             forget_expired_names(self._own, self._names_max)
         self._has_begun = True

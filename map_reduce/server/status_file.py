@@ -1,15 +1,15 @@
-"""Publishes the jobs of a script in a file, while a dashboard is open.
+"""Publishes a script's jobs in a status file while a dashboard is open.
 
-A script's own node has no socket, so other programs cannot ask it. Instead, an open dashboard
-touches a file in the user's state folder again and again, and each script that notices this writes
-down the state of its jobs::
+An embedded node has no socket, so other programs cannot query it. Instead, an open dashboard
+periodically touches a file in the user's state folder, and each script that notices this writes the
+state of its jobs to a file::
 
-    state folder/scripts/looked-at       touched by the dashboard, again and again
-                        /host-4711       written by a script each second, as long as that goes on
+    state folder/scripts/looked-at       touched periodically by the dashboard
+                        /host-4711       written by a script every second while a dashboard is open
 
-Without an open dashboard, a script only checks the time of one file. The folder and its files
-belong to this user alone. A script that ends while a dashboard is open leaves a last description,
-and the dashboard deletes it after reading.
+Without an open dashboard, a script only checks the modification time of one file. The folder and
+its files are private to the user. A script that exits while a dashboard is open writes a final
+status, which the dashboard deletes after reading it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 VIEWER_FILE = "looked-at"
 STATUS_INTERVAL_S = 1.0
-"""Pause between two checks for an open dashboard, and between two descriptions."""
+"""Interval between checks for an open dashboard, and between updates of the status file."""
 
 VIEWER_VALID_S = 6.0
 """A dashboard counts as open for this long after it has touched the file."""
@@ -57,27 +57,31 @@ SHELL_SAFE = frozenset(
     for character in map(chr, range(128))
     if character.isalnum() or character in "@%+=:,./-_"
 )
-"""Words of these characters need no quotes in a shell."""
+"""The characters that need no quoting in a shell command."""
 
 COMMAND_MAX = 2000
 JOBS_MAX = 20
-"""The latest jobs of a script."""
+"""Maximum number of jobs in a status file. The most recent jobs are included."""
 
 LINES_MAX = 500
 LINE_MAX = 1000
 CHARACTERS_MAX = 1 << 18
-"""Limits for printed lines: latest lines of each job, characters of a line, and of all lines."""
+"""Maximum total number of printed characters in a status file.
+
+``LINES_MAX`` limits the number of lines per job, and ``LINE_MAX`` the length of each line.
+"""
 
 
 class ReportedJob(msgspec.Struct, frozen=True, array_like=True):
-    """A job, without its results."""
+    """A job's status and tasks in a status file, without its results."""
 
     status: JobStatus
     tasks: JobTasks | None
 
 
 class JobPrints(msgspec.Struct, frozen=True, array_like=True):
-    """The latest lines that a job's tasks have printed, after ``before`` earlier ones."""
+    """The latest lines printed by a job's tasks. ``before`` is the number of earlier, omitted
+    lines."""
 
     job_id: str
     lines: tuple[WrittenLine, ...]
@@ -85,8 +89,13 @@ class JobPrints(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a script's status file. ``command`` starts the script again, if it is known.
-    ``prints`` also has released jobs. ``ended``: the script has ended."""
+    """The contents of a script's status file.
+
+    Attributes:
+        command: the shell command that reruns the script, or "" if it is unknown.
+        prints: the printed lines of each job, including jobs that have been released.
+        ended: whether the script has exited.
+    """
 
     pid: int
     command: str
@@ -97,12 +106,12 @@ class ScriptJobs(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StatusFileWriter:
-    """Writes the status file of this script.
+    """Writes this script's status file.
 
     Args:
-        handle: the function with which the script's node answers requests.
-        outputs: the lines that its tasks have printed.
-        folder: returns the folder for the descriptions; can fail if a user has no home.
+        handle: the request handler of the script's embedded node.
+        outputs: the lines that the script's tasks have printed.
+        folder: returns the folder for status files. It can fail if the user has no home directory.
     """
 
     def __init__(
@@ -121,14 +130,15 @@ class StatusFileWriter:
         self._seen_s = -VIEWER_VALID_S
 
     def step(self) -> None:
-        """Write the description if a dashboard is open."""
+        """Update the status file if a dashboard is open."""
         self._write(ended=False)
 
     def is_watched(self) -> bool:
-        """Whether a dashboard is open."""
+        """Return whether a dashboard is open."""
         try:
             return self._has_viewer(self._find_folder() / VIEWER_FILE)
-        except RuntimeError:  # no home
+        except RuntimeError:
+            # The user has no home directory.
             return False
 
     def _write(self, *, ended: bool) -> None:
@@ -138,17 +148,19 @@ class StatusFileWriter:
             folder = self._folder = self._folder or self._find_folder()
             if self._has_viewer(folder / VIEWER_FILE):
                 self._path = self._path or folder / f"{host_name()}-{os.getpid()}"
-                from map_reduce.util.secret_values import mask  # late: few scripts are watched
+                # Import this lazily, because few scripts run while a dashboard is open.
+                from map_reduce.util.secret_values import mask
 
                 write_private(self._path, mask(msgspec.msgpack.encode(self._collect(ended=ended))))
             else:
                 self._remove_file()
-        except (OSError, RuntimeError) as error:  # no home, a full disk, or no permission to write
+        except (OSError, RuntimeError) as error:
+            # There is no home directory, the disk is full, or the folder is not writable.
             self._failed = True
             log.info("the jobs of this script cannot be shown to other programs: %s", error)
 
     def close(self) -> None:
-        """Write the last description. Call this while the script's node still answers."""
+        """Write the final status. Call this before the script's node is closed."""
         self._write(ended=True)
 
     def _remove_file(self) -> None:
@@ -157,11 +169,15 @@ class StatusFileWriter:
             self._path = None
 
     def _has_viewer(self, path: Path) -> bool:
-        """Whether a dashboard is open. Only changes of the file's time count: the folder can be on
-        another machine with another clock."""
+        """Return whether a dashboard has touched the viewer file recently.
+
+        This relies on changes of the file's mtime rather than its value, because the folder can be
+        on another machine with a different clock.
+        """
         try:
             touched_ns = os.stat(path).st_mtime_ns
-        except OSError:  # no dashboard was ever open
+        except OSError:
+            # No dashboard has ever been opened.
             return False
         now_s = time.monotonic()
         if touched_ns != self._touched_ns:
@@ -185,7 +201,8 @@ class StatusFileWriter:
         return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
 
     def _prints(self) -> Iterator[JobPrints]:
-        """Yield the printed lines, the latest job first, so that it gets most of the space."""
+        """Yield each job's printed lines, newest job first, so that it gets most of the size
+        limit."""
         characters_left = CHARACTERS_MAX
         for job_id, latest, count in self._outputs.latest(JOBS_MAX, LINES_MAX):
             lines: list[WrittenLine] = []
@@ -202,8 +219,7 @@ class StatusFileWriter:
 
 
 def current_command() -> str:
-    """Return the command that started this process, for a shell; "" if it is long, or would not
-    start it again."""
+    """Return the shell command that reruns this process, or "" if it is unknown or too long."""
     main = getattr(sys.modules.get("__main__"), "__spec__", None)
     script = sys.argv[0] if sys.argv else ""
     command = ""
@@ -215,18 +231,20 @@ def current_command() -> str:
 
 
 def _shell_command(words: list[str]) -> str:
-    """Return these words as a command, without secrets."""
+    """Join the arguments into a shell command, with secrets redacted."""
     words = redact_arguments(words)
     if all(words) and SHELL_SAFE.issuperset("".join(words)):
         return " ".join(words)
-    import shlex  # late: few commands need it
+    # Import this lazily, because few commands need quoting.
+    import shlex
 
     return shlex.join(words)
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Write a file in one step, readable only by this user. Raises OSError."""
-    import tempfile  # late, too
+    """Write a file atomically, readable only by the current user. Raises OSError on failure."""
+    # Import this lazily, because few scripts write a status file.
+    import tempfile
 
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".")  # mode 600
     try:
@@ -240,11 +258,12 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def read_status_files(folder: Path) -> Iterator[ScriptJobs]:
-    """Yield the status of each script that has noticed an open dashboard. Call this again at least
-    every other second.
+    """Signal that a dashboard is open, and yield the status of each script that has noticed it.
+
+    Call this at least every two seconds.
 
     Raises:
-        OSError: the folder cannot be written to.
+        OSError: the folder is not writable.
     """
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     (folder / VIEWER_FILE).touch(mode=0o600)
@@ -254,9 +273,11 @@ def read_status_files(folder: Path) -> Iterator[ScriptJobs]:
             continue
         try:
             if now_s - path.stat().st_mtime > SHOWN_S_MAX:
-                path.unlink(missing_ok=True)  # a live script writes it again
+                # Delete the stale file. If its script is still running, it will write a new one.
+                path.unlink(missing_ok=True)
                 continue
             status = msgpack_decoder(ScriptJobs).decode(path.read_bytes())
         except (OSError, *NOT_DECODABLE):
-            continue  # the script has just ended, or has another version
+            # The script has just exited, or runs another version of the library.
+            continue
         yield status

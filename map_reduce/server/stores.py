@@ -1,7 +1,8 @@
-"""Opens the local stores of a node.
+"""Opens a node's local stores.
 
-They are in its data folder, or else in memory and in its temporary folder. Most nodes in scripts
-have no data folder, and do not import what only that needs.
+The stores are in the node's data folder if it has one, and otherwise in memory and in its temporary
+folder. Most embedded nodes have no data folder, so the modules for persistent storage are imported
+lazily.
 """
 
 from __future__ import annotations
@@ -26,28 +27,34 @@ if TYPE_CHECKING:
 
 
 def resolve_data_folder(config: NodeConfig) -> NodeConfig:
-    """Return the settings with the folder that really holds the data. Its path is absolute, because
-    worker processes get paths below it, and have another working folder."""
+    """Return the config with ``data_folder`` set to the folder that actually holds the data.
+
+    The path is absolute, because paths inside it are passed to workers, which have a different
+    working directory.
+    """
     if config.data_folder is None:
         return config
     return replace(config, data_folder=choose_data_folder(config.data_folder.absolute()))
 
 
 def open_blocks(config: NodeConfig, scratch: ScratchFolder, *, alone: bool) -> BlockStore:
-    """Open the node's blocks, including those that its folder already has.
+    """Open the node's block store, including any blocks that are already in its data folder.
 
     Raises:
         ConfigError: the folder cannot be used.
     """
-    if config.data_folder is not None:  # data that has to last cannot be in memory
-        keep_mb = 0 if alone else config.disk_keep_mb  # a script has no other place for its data
+    # Persistent blocks must be on disk, so there is no memory tier.
+    if config.data_folder is not None:
+        # An embedded node reserves no free space, because the script's data cannot go anywhere
+        # else.
+        keep_mb = 0 if alone else config.disk_keep_mb
         return DiskBlockStore(config.data_folder, temporary=False, keep_mb=keep_mb)
     disk = DiskBlockStore(scratch.path / "blocks", temporary=True)
     return TieredBlockStore(disk, memory_bytes_max=config.memory_blocks_mb_max << 20)
 
 
 def open_kept_parts(folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], float]) -> KeptParts:
-    """Open a store for the uploads of scripts. ``folder`` is on the disk of the node's blocks."""
+    """Open the cache for scripts' uploads. ``folder`` is on the same disk as the node's blocks."""
     from map_reduce.dht.blocks.upload_cache import KeptParts
 
     kept = KeptParts(DiskBlockStore(folder / KEPT, temporary=True), room.spare_bytes, now_s)
@@ -58,7 +65,7 @@ def open_kept_parts(folder: Path, room: DiskSpaceMonitor, now_s: Callable[[], fl
 def open_restored_jobs(
     data_folder: Path | None, store: BlockStore, now_s: Callable[[], float]
 ) -> RestoredJobs | None:
-    """Find the work on jobs that the data folder has; None if there is no such folder.
+    """Load the jobs' work that was saved in the data folder. Return None without a data folder.
 
     Raises:
         ConfigError: the folder cannot be used.
@@ -72,7 +79,7 @@ def open_restored_jobs(
 
 
 def open_records(data_folder: Path | None) -> RecordStore:
-    """Open the records of this node's replica; the next node in the same folder continues them.
+    """Open the node's record store. With a data folder, the records survive a restart.
 
     Raises:
         ConfigError: the folder cannot be used.
@@ -82,5 +89,6 @@ def open_records(data_folder: Path | None) -> RecordStore:
     from map_reduce.dht.records import disk_store
 
     make_private(data_folder)
-    # What a full disk holds can be useless after a restart, and records need a little room.
+    # Records need a little free space. If the disk is full, delete the leftovers of the previous
+    # run, which may no longer be needed.
     return disk_store.open_records(data_folder / "records", lambda: delete_leftovers(data_folder))

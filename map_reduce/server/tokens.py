@@ -1,8 +1,9 @@
-"""Provides the credentials of this user's nodes and clients.
+"""Provides the credentials for the current user's nodes and clients.
 
-Credentials are certificates, or the user's token. The token is made when it is first needed, in a
-file that only its owner can read. All nodes and clients of this user on this machine find it there.
-So a ring on loopback needs no set-up, and the machine's other users cannot use it.
+The credentials are either certificates or the user's token. The token is created on first use, in a
+file that only its owner can read, and all of the user's nodes and clients on this machine read it
+from there. A ring on loopback therefore needs no setup, and the machine's other users cannot access
+it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ TOKEN_VARIABLE = "MAP_REDUCE_TOKEN_FILE"
 
 
 def token_path(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MAP_REDUCE_TOKEN_FILE``, else ``token`` in the state folder."""
+    """Return the token file's path: ``MAP_REDUCE_TOKEN_FILE``, or ``token`` in the state folder."""
     configured = environ.get(TOKEN_VARIABLE)
     return Path(configured) if configured else state_folder(environ) / "token"
 
@@ -34,8 +35,10 @@ def credentials(
     token_file: Path | None = None,
     environ: Mapping[str, str] = os.environ,
 ) -> Credentials:
-    """Return the certificates in the folder, or in the one that ``MR_CERTS_FOLDER`` names. Without
-    either, return the token in the given file, or this user's own.
+    """Load this process's certificates or token.
+
+    Certificates are used if ``certs_folder`` or ``MR_CERTS_FOLDER`` is set. Otherwise, the token is
+    read from ``token_file``, or from the user's default token file.
 
     Raises:
         ConfigError: the certificates or the token cannot be used.
@@ -46,10 +49,10 @@ def credentials(
 
 
 def user_token(path: Path) -> Token:
-    """Return the token in the file; it is made if missing.
+    """Return the token in the file, creating the file if it does not exist.
 
     Raises:
-        ConfigError: the token cannot be read or made, or other users could know it.
+        ConfigError: the file cannot be read or created, or other users could have read it.
     """
     token = _read_token(path)
     if token is None:
@@ -92,15 +95,15 @@ def _read_token(path: Path) -> Token | None:
 
 
 def _create_token(path: Path) -> None:
-    """Make the file in one step, so that two processes that do so at the same time use one
-    token."""
+    """Create the token file atomically, so that concurrent processes end up with the same token."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".token-")  # mode 600
         try:
             with os.fdopen(descriptor, "w") as file:
                 file.write(secrets.token_hex(TOKEN_BYTES) + "\n")
-            with contextlib.suppress(FileExistsError):  # another process was faster
+            # If another process has created the file first, keep its token.
+            with contextlib.suppress(FileExistsError):
                 os.link(name, path)
         finally:
             os.unlink(name)

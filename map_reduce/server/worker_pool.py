@@ -1,7 +1,7 @@
 """Starts a node's worker processes according to its settings.
 
-This module imports only what is needed to start the first worker: a script with an embedded node
-does its other imports while that process starts.
+This module imports only what is needed to start the first worker, so that a script with an embedded
+node can do its other imports while that process is starting.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from map_reduce.workers.interpreter import PrestartedInterpreter
 
 NICENESS = 5
-"""Niceness of workers, so that the node beside them answers its neighbours in time."""
+"""Niceness of worker processes, so that their node can still respond to its neighbours in time."""
 
 
 class StartingWorkers(NamedTuple):
-    """The parts that exist before a node's pool: its temporary folder, and the spawner of its
-    workers."""
+    """The temporary folder and worker spawner of a node, which are created before its worker
+    pool."""
 
     scratch: ScratchFolder
     spawner: WorkerSpawner
@@ -43,10 +43,16 @@ class StartingWorkers(NamedTuple):
 
 
 class RemoteWorkers(NamedTuple):
-    """Describes workers on another cluster: their number, and whether they see the same files as a
-    client. Map outputs stay with them, and reduce tasks find them there. ``follow`` takes a
-    function that is told, now and after each change, how many attempts they should get at a time.
-    ``has`` tells by its name whether a part of a stage's output has stayed with them.
+    """The interface to workers on an external cluster.
+
+    Map outputs stay on these workers, and reduce tasks read them there.
+
+    Attributes:
+        slots: returns the number of workers.
+        sees: returns whether the workers see the same files as a client.
+        follow: registers a callback, which receives the number of attempts that the workers should
+            run concurrently. It is called immediately, and after each change.
+        has: returns whether the named part of a stage's output is stored on the workers.
     """
 
     slots: Callable[[], int]
@@ -76,19 +82,20 @@ def start_workers_early(
     prestarted: PrestartedInterpreter | None = None,
     own_variables: tuple[tuple[str, str], ...] = (),
 ) -> StartingWorkers:
-    """Start the fork server for the node at this address, or use the ``prestarted`` interpreter.
+    """Start the fork server for the node at address ``node``, or use a ``prestarted`` interpreter.
 
     Args:
-        alone: whether no neighbours wait for answers of this node. Then its workers have the
-            priority of this process, and can open as many files as it can.
-        own_variables: environment variables for the workers alone.
+        alone: whether the node has no neighbours that wait for its responses. If so, its workers
+            inherit this process's priority and its limit on open files.
+        own_variables: environment variables that are set only in the workers.
 
     Raises:
         ConfigError: the workers' user does not exist, or this process cannot switch to it.
     """
     scratch = ScratchFolder()
     try:
-        in_script = alone and not config.worker_user  # others do not get the script's environment
+        # Workers that run as another user must not inherit the script's environment.
+        in_script = alone and not config.worker_user
         settings = _launch_settings(node, cluster, config, scratch, alone, own_variables)
         spawner = WorkerSpawner(settings, in_script=in_script)
     except BaseException:
@@ -103,10 +110,14 @@ def start_workers_early(
 def open_pool(
     starting: StartingWorkers, config: NodeConfig, *, sees_jobs_end: bool = True
 ) -> NodeWorkers:
-    """Open the pool, which later closes the spawner. If it is not told when jobs end, no process
-    waits long for its job."""
-    from map_reduce.workers.pool import idle  # late: for a quick start
-    from map_reduce.workers.pool.pool import ProcessWorkerPool  # late: for a quick start
+    """Create the worker pool, which takes ownership of the spawner.
+
+    Without ``sees_jobs_end``, the pool is not notified when jobs finish, so it does not keep idle
+    processes for a job for longer than usual.
+    """
+    # Import the pool here, so that the first worker can start before these modules are loaded.
+    from map_reduce.workers.pool import idle
+    from map_reduce.workers.pool.pool import ProcessWorkerPool
 
     pool = ProcessWorkerPool(
         config.slots,
@@ -133,7 +144,7 @@ def _launch_settings(
         workers = scratch.folder("workers")
         if config.data_folder is not None:
             make_private(config.data_folder)  # it may not exist yet
-        # Workers read the files in these folders.
+        # The workers need read access to the files in these folders.
         read = (scratch.folder("fetched"), config.data_folder or scratch.folder("blocks"))
         scratch.on_restore = partial(user.share, (scratch.path, workers), read)
         scratch.on_restore()
