@@ -266,17 +266,19 @@ def _open_resources(
     closers.callback(store.close)
     replica = LocalReplica(address, record_store)
     folders = [scratch.path, *([config.data_folder] if config.data_folder else [])]
-    room = DiskSpaceMonitor(folders, config.disk_keep_mb, restore=scratch.restore)
+    disk_monitor = DiskSpaceMonitor(folders, config.disk_keep_mb, restore=scratch.restore)
     kept = None
     if not base.is_standalone:
-        kept = open_kept_parts(config.data_folder or scratch.path, room, base.clock.now_s)
+        kept = open_kept_parts(config.data_folder or scratch.path, disk_monitor, base.clock.now_s)
         closers.callback(kept.store.close)
     if lending is None:
         take_kept = None if kept is None else kept.take
-        ring = None if base.is_embedded else RingHooks(room.refusal, announce, take_kept)
+        ring = None if base.is_embedded else RingHooks(disk_monitor.refusal, announce, take_kept)
         lending = open_lending(config, workers, base.changes, ring, get_cache)
         closers.callback(lending.history.close)
-    return NodeResources(peers, scratch, pool, remote_workers, store, lending, replica, room, kept)
+    return NodeResources(
+        peers, scratch, pool, remote_workers, store, lending, replica, disk_monitor, kept
+    )
 
 
 def _start_workers(base: NodeBase, address: Address) -> NodeWorkers:
@@ -359,12 +361,15 @@ def _build_cache(
         limit_mb=config.cache_mb_max,
         data_folder=config.data_folder,
     )
-    reach = requests, local.peers, ring.service.locate, ring.blocks
-    replicas, limit_mb = base.cluster.replicas, config.cache_mb_max
+    ring_access = requests, local.peers, ring.service.locate, ring.blocks
+    replicas = base.cluster.replicas
+    limit_mb = config.cache_mb_max
     if folder := base.cluster.shared_cache_folder:
         cache = LazyCache(partial(open_folder_cache, config, folder))
     else:
-        cache = LazyCache(lambda: open_ring_cache(*reach, replicas=replicas, limit_mb=limit_mb))
+        cache = LazyCache(
+            lambda: open_ring_cache(*ring_access, replicas=replicas, limit_mb=limit_mb)
+        )
     journals = lazy_journals(ring.blocks, requests.find_journals, cache, scratch)
     return CacheParts(cache, journals, service)
 

@@ -52,15 +52,15 @@ def _setting(
     description: str = "",
 ) -> Any:
     """Return a dataclass field with its environment variable, inclusive bounds and description."""
-    bounds = {
+    metadata = {
         "variable": ENVIRONMENT_PREFIX + variable,
         "low": low,
         "high": high,
         "about": description,
     }
     if callable(default):
-        return field(default_factory=default, metadata=bounds)
-    return field(default=default, metadata=bounds)
+        return field(default_factory=default, metadata=metadata)
+    return field(default=default, metadata=metadata)
 
 
 def processors() -> int:

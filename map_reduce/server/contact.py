@@ -48,10 +48,11 @@ def contact_cluster(
         untrusted = False
         deadline_s = time.monotonic() + round_s
         for number, address in enumerate(addresses):
-            share_s = (deadline_s - time.monotonic()) / (len(addresses) - number)
+            # Divide the rest of this round evenly among the remaining addresses.
+            timeout_s = (deadline_s - time.monotonic()) / (len(addresses) - number)
             try:
                 cluster = peers.request(
-                    address, GetCluster(), Cluster, timeout_s=max(0.05, share_s)
+                    address, GetCluster(), Cluster, timeout_s=max(0.05, timeout_s)
                 )
             except ClusterError as error:
                 problems.append(str(error))

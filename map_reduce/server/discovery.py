@@ -214,7 +214,9 @@ def find_origin(addresses: Iterable[Address]) -> ClusterOrigin:
     with contextlib.suppress(ConfigError):
         content = read_cluster_file(cluster_file_path())
         if content is not None and not {*content.addresses}.isdisjoint(map(str, addresses)):
-            return "up" if content.source == "up" else "local" if content.pid else "manual"
+            if content.source == "up":
+                return "up"
+            return "local" if content.pid else "manual"
     return "manual"
 
 

@@ -64,12 +64,12 @@ def block_handlers(
 
     def put_piece(message: PutPiece) -> DiskSteps:
         try:
-            whole = yield from writer.put_piece(message.ref, message.offset, message.data)
+            is_complete = yield from writer.put_piece(message.ref, message.offset, message.data)
         except Refused as error:
             return No(str(error))
-        if whole and message.begins and repair.deletions.of(message.ref.name) is None:
+        if is_complete and message.begins and repair.deletions.of(message.ref.name) is None:
             submit(names.job_of(message.ref.name), message.ref)
-        return PieceStored(whole)
+        return PieceStored(is_complete)
 
     def get_piece(message: GetPiece) -> DiskSteps:
         read = partial(

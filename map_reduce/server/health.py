@@ -138,15 +138,16 @@ class NodeHealth:
         self._probe_missing_nodes()
         now_s = self._now_s()
         problems = self.problems()
-        if (ended := have_expired(self._expires_at_s())) and not self._have_ended:
-            self._next_s.pop("certificates", None)  # only their coming end was logged
-        self._have_ended = ended
+        if (expired := have_expired(self._expires_at_s())) and not self._have_ended:
+            # So far, only the upcoming expiry was logged. Treat the expiry as a new problem.
+            self._next_s.pop("certificates", None)
+        self._have_ended = expired
         for problem in problems:
             if now_s >= self._next_s.setdefault(problem.word, now_s + LOG_AFTER_S):
                 self._next_s[problem.word] = now_s + LOG_AGAIN_S
                 self._logged.add(problem.word)
-                advice = f". To do: {advise(problem.word)}" if problem.word in ADVICE else ""
-                log.warning("problem with %s: %s%s", problem.word, problem.text, advice)
+                hint = f". To do: {advise(problem.word)}" if problem.word in ADVICE else ""
+                log.warning("problem with %s: %s%s", problem.word, problem.text, hint)
         for word in self._next_s.keys() - {problem.word for problem in problems}:
             del self._next_s[word]
             if word in self._logged:

@@ -109,9 +109,9 @@ class RingJoiner:
             seed, remote = contact_cluster(self._peers, seeds, start_s_max=start_s_max)
         except NoNodeError as error:
             if error.other_protocol:
-                cure = hints.upgrade_nodes(hints.own_origin(), at_once=True)
+                hint = hints.upgrade_nodes(hints.own_origin(), at_once=True)
                 raise Refused(
-                    f"cannot join {error}. To run the same version everywhere, {cure}"
+                    f"cannot join {error}. To run the same version everywhere, {hint}"
                 ) from None
             raise Refused(f"none of the nodes to join answers: {error}") from None
         self._check_compatible(seed, remote)

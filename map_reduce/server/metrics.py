@@ -30,8 +30,8 @@ def exposition(vitals: Vitals, accept: str) -> tuple[bytes, str]:
     registry = CollectorRegistry()
     registry.register(_NodeCollector(vitals))
     ProcessCollector(registry=registry)
-    encode, kind = choose_encoder(accept)
-    return encode(registry), kind
+    encode, content_type = choose_encoder(accept)
+    return encode(registry), content_type
 
 
 class _NodeCollector(Collector):

@@ -87,7 +87,9 @@ class LatestVitals:
             log.warning("this node does not answer its own request: %s", error)
         finally:
             with self._changed:
-                self._refreshing, self._refreshed_s, self._vitals = False, time.monotonic(), vitals
+                self._refreshing = False
+                self._refreshed_s = time.monotonic()
+                self._vitals = vitals
                 self._changed.notify_all()
 
 

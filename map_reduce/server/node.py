@@ -186,10 +186,13 @@ class Node:
                 expires_at_s=expires_at_s,
             )
             parts = self._parts = build_parts(base, transport, self.handle, workers, lending)
-            self.peers, self.history = parts.local.peers, parts.local.lending.history
+            self.peers = parts.local.peers
+            self.history = parts.local.lending.history
             self._lender = parts.local.lending.lender
-            self.blocks, self.records = parts.ring.blocks, parts.ring.records
-            self.cache, self.outputs = parts.cache.store, parts.executor.printed
+            self.blocks = parts.ring.blocks
+            self.records = parts.ring.records
+            self.cache = parts.cache.store
+            self.outputs = parts.executor.printed
             self.repair = parts.repair.blocks
             self._writer = BlockWriter(
                 parts.local.store, self.repair.refuses, self.repair.deletions, parts.local.kept
@@ -342,15 +345,17 @@ class Node:
         if request.cluster_id and request.cluster_id != self.peers.cluster_id:
             return WrongCluster(self.peers.cluster_id)
         body = request.body
-        answer = self._answers.get(type(body))
+        handler = self._answers.get(type(body))
         ring = self._parts.ring.service
         reply: Message | None
         try:
-            reply = ring.handle(body, request.sender) if answer is None else answer(body)
-        except Exception as error:  # a defect, which must not end the calling thread
+            reply = ring.handle(body, request.sender) if handler is None else handler(body)
+        except Exception as error:
+            # A bug in a handler must not kill the calling thread.
             log.exception("could not answer %s", type(body).__name__)
             return No(f"internal error ({type(error).__name__})")
-        if answer is not None:  # the request can have brought a job
+        # The request may have added a job to this node.
+        if handler is not None:
             self._wake_job_loops()
         return reply if reply is not None else No(f"{type(body).__name__} is not a request")
 
@@ -456,11 +461,12 @@ class Node:
         request = Request(self.peers.cluster_id, None, FindSuccessor(me))
         try:
             route = self._transport.call(self.address, request, ITSELF_S_MAX)
-            has_place = isinstance(route, Route) and route.owns
+            owns_position = isinstance(route, Route) and route.owns
         except ClusterError:
             if not have_expired(self._expires_at_s()):
                 raise
-            has_place = True  # a restart would not help, so this must not count as a frozen node
+            # A restart cannot fix expired certificates, so do not report the node as frozen.
+            owns_position = True
         local = self._parts.local
         services = self._parts.repair.services
         assert services is not None, "a node without neighbours has no such figures"
@@ -469,7 +475,7 @@ class Node:
         count = services.node_counter.count()
         blocks, block_bytes = local.store.usage()
         return Vitals(
-            problems=tuple(dict.fromkeys([*([] if has_place else ["ring"]), *problems])),
+            problems=tuple(dict.fromkeys([*([] if owns_position else ["ring"]), *problems])),
             nodes=count.here,
             nodes_wanted=count.wanted,
             slots=self.config.slots,

@@ -125,21 +125,22 @@ class NodeCounter:
         Present nodes are matched by identity first, because nodes may have swapped addresses, and
         otherwise by address.
         """
-        last = dict(self.last.identities)
-        moved = {known: address_text for address_text, known in last.items() if known}
+        unmatched = dict(self.last.identities)
+        old_addresses = {known: address_text for address_text, known in unmatched.items() if known}
         new = []
         for member, identity in self._seen.items():
             address_text = str(member)
-            if identity in moved:
-                last.pop(moved[identity], None)
-            elif not identity and last.get(address_text):
-                return ()  # it has not reported its identity yet
+            if identity in old_addresses:
+                unmatched.pop(old_addresses[identity], None)
+            elif not identity and unmatched.get(address_text):
+                # This member has not reported its identity yet, so it could be any of the nodes.
+                return ()
             else:
                 new.append(address_text)
         for address_text in new:
-            last.pop(address_text, None)
-        right = len(last) == self.last.wanted - len(self._seen)
-        return tuple(map(Address.parse, last)) if right else ()
+            unmatched.pop(address_text, None)
+        is_consistent = len(unmatched) == self.last.wanted - len(self._seen)
+        return tuple(map(Address.parse, unmatched)) if is_consistent else ()
 
     def places(self) -> dict[int, Address]:
         """Return the address of each record store identity, as of the last complete ring."""
@@ -155,8 +156,8 @@ class NodeCounter:
         If no node is missing, they are saved as the complete ring. Otherwise, the time at which
         each absent node went missing is saved.
         """
-        now = sorted(members)
-        known = {member: self._seen.get(member, 0) for member in now}
+        current = sorted(members)
+        known = {member: self._seen.get(member, 0) for member in current}
         if unknown := tuple(member for member, identity in known.items() if not identity):
             known |= self._identities_of(unknown)
         with self._lock:

@@ -30,8 +30,9 @@ def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
 
 
 def _can_find(module: str, script_path: Sequence[str]) -> bool:
-    *above, name = module.split(".")
-    if not above and name.isidentifier() and find_paths(name):  # this also asks import hooks
+    *parents, name = module.split(".")
+    # For a top-level module, use find_paths(), which also consults import hooks.
+    if not parents and name.isidentifier() and find_paths(name):
         return True
-    folders = [os.path.join(folder, *above) for folder in (*import_path(), *script_path)]
+    folders = [os.path.join(folder, *parents) for folder in (*import_path(), *script_path)]
     return PathFinder.find_spec(name, folders) is not None

@@ -87,8 +87,8 @@ class ScriptNode:
 
     def handle(self, request: Request) -> Message:
         """Handle a request like :meth:`Node.handle`. Loop requests do not create the full node."""
-        if (answer := self._loop_answers.get(type(request.body))) is not None:
-            return answer(request.body)
+        if (handler := self._loop_answers.get(type(request.body))) is not None:
+            return handler(request.body)
         return (self._node or self.whole).handle(request)
 
     def stop_calls(self) -> None:

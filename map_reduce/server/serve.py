@@ -133,13 +133,13 @@ def serve(
         closers.callback(node.close)
         node.outputs.listener = show_output
         announce = partial(print, file=sys.stderr if show_output else sys.stdout, flush=True)
-        if advice := crowding(config.slots):
+        if hint := crowding(config.slots):
             log.warning(
                 "%d MiB of memory may be too little for %d slots. If workers use it up, the system "
                 "may kill this node: %s",
                 memory_bytes() >> 20,
                 config.slots,
-                advice,
+                hint,
             )
         announce(f"node {node.address} is up ({_describe_access(own_credentials)})")
         if monitoring is not None:
@@ -172,12 +172,13 @@ def exit_within(seconds: float) -> None:
     Otherwise, a supervisor would kill it soon afterwards and report a failure.
     """
 
-    def end() -> None:
+    def force_exit() -> None:
         log.warning("stopping took longer than %g s, so this node exits immediately", seconds)
         logging.shutdown()
-        os._exit(0)  # the disk is as after a power cut, and workers end with their node
+        # This is safe: the stores recover as after a power failure, and workers exit with the node.
+        os._exit(0)
 
-    timer = threading.Timer(seconds, end)
+    timer = threading.Timer(seconds, force_exit)
     timer.daemon = True
     timer.start()
 

@@ -14,10 +14,10 @@ from map_reduce.system.paths import long_form
 def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSeen:
     """Report whether this node sees a client's files. See :func:`sees_file` for
     ``on_any_device``."""
-    others = [stamp for stamp in stamps if not sees_file(stamp, on_any_device=on_any_device)]
-    if not others:
+    unseen = [stamp for stamp in stamps if not sees_file(stamp, on_any_device=on_any_device)]
+    if not unseen:
         return FilesSeen(True)
-    return FilesSeen(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in others))
+    return FilesSeen(False, all(has_file(stamp.path, stamp.fingerprint) for stamp in unseen))
 
 
 def sees_file(stamp: FileStamp, *, on_any_device: bool = False) -> bool:

@@ -145,8 +145,8 @@ def _launch_settings(
         if config.data_folder is not None:
             make_private(config.data_folder)  # it may not exist yet
         # The workers need read access to the files in these folders.
-        read = (scratch.folder("fetched"), config.data_folder or scratch.folder("blocks"))
-        scratch.on_restore = partial(user.share, (scratch.path, workers), read)
+        readable = (scratch.folder("fetched"), config.data_folder or scratch.folder("blocks"))
+        scratch.on_restore = partial(user.share, (scratch.path, workers), readable)
         scratch.on_restore()
     if config.worker_file_mb_max != DEFAULT_LIMITS.file_mb_max:
         refuse_on_windows("worker_file_mb_max (MR_WORKER_FILE_MB_MAX)")
