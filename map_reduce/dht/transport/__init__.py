@@ -2,21 +2,21 @@
 
 Nodes and clients both run this package. Start with the interfaces in this file.
 
-Nodes and clients talk over Pyro4. A node in a script needs no network (``standalone.py``)::
+Nodes and clients communicate over Pyro4. An embedded node needs no network (``standalone.py``)::
 
-    effects.py           what procedures yield to query nodes or to wait
-    peers.py             sends requests, and turns rejections into errors
-      deadlines.py         longer timeouts under load
-      batching.py          small requests in batches
+    effects.py           the effects that procedures yield to query nodes or to wait
+    peers.py             sends requests, and converts rejections into exceptions
+      deadlines.py         extends timeouts under load
+      batching.py          sends small requests in batches
     pyro.py              the transport between processes
-      connection_pool.py   the calling side's connections; ``resolver.py`` looks up host names
-      pyro_server.py       the serving side, with its limits
-      handshake.py         the first messages on a connection, which prove who is calling
-      protocol_version.py  the protocol's number, and which versions work together
-      channel.py           frames over one socket; see ``frame_body.py``
-    wire.py              messages as bytes; ``roles.py`` says who may send which
-    credentials.py       tokens and certificates; ``authority.py`` and ``certificates.py`` make them
-    threads.py           background threads; ``peer_queues.py`` limits them for each peer
+      connection_pool.py   the client side's connections; ``resolver.py`` resolves host names
+      pyro_server.py       the server side, with its connection limits
+      handshake.py         authenticates both ends of a new connection
+      protocol_version.py  the protocol version, and the detection of mismatches
+      channel.py           sends frames over one socket; ``frame_body.py`` encodes their bodies
+    wire.py              encodes and decodes messages; ``roles.py`` authorizes requests
+    credentials.py       loads credentials; ``authority.py`` and ``certificates.py`` issue them
+    threads.py           background threads; ``peer_queues.py`` limits their use per peer
 
 Only this package imports Pyro4, and ``import map_reduce`` does not load it.
 ``docs/decisions/0003-pyro4-transport.md`` explains how Pyro4 is used.
@@ -47,89 +47,97 @@ __all__ = [
 ]
 
 Handler = Callable[[Request], Message]
-"""Answers a request at once: it never waits and never makes a remote call."""
+"""A function that returns the reply to a request. It must never block or make a remote call."""
 
 
 class Hold(Protocol):
-    """A request whose answer has no news yet. The transport waits for the node, and the request is
-    answered once there is news or ``hold_s`` seconds are over."""
+    """A pending long poll: a request whose reply is delayed until there is an update.
+
+    The transport does the waiting on behalf of the node. The request is handled as soon as there is
+    an update, or after ``hold_s`` seconds.
+    """
 
     hold_s: float
 
     def wake_by(self, wake: Callable[[], object]) -> None:
-        """Call ``wake`` once when there is news, or at once if there is some already.
+        """Register ``wake`` to be called once there is an update, or immediately if there already
+        is.
 
-        From any thread, but not after :meth:`end`. ``wake`` must not wait.
+        ``wake`` can be called from any thread, but never after :meth:`end`. It must not block.
         """
 
     def end(self) -> None:
-        """The wait is over for any reason. Can be called again."""
+        """Finish the long poll, for whatever reason. This method is idempotent."""
 
 
 ToHold = Callable[[Request], Hold | None]
-"""Returns at once whether to hold a request before it is answered; None means no."""
+"""A non-blocking function that returns a Hold for a long poll, or None to reply immediately."""
 
 
 class Clock(Protocol):
-    """The time for deadlines and leases."""
+    """A source of time for deadlines and leases."""
 
     def now_s(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
 
 
 class Posted(Protocol):
-    """A request that was sent, and whose reply was not read. One thread at a time uses it."""
+    """A request that has been sent, but whose reply has not been read yet. Not thread-safe."""
 
     deadline: float
-    """The monotonic time by which the reply must be there."""
+    """The monotonic time by which the reply must be received."""
 
     @property
     def peer(self) -> Address: ...
 
     def fileno(self) -> int:
-        """A descriptor that is readable when the reply has come, or will not."""
+        """Return a file descriptor that becomes readable on a reply or a connection failure."""
 
     def read(self) -> Message:
-        """Wait for the reply. Called once, or not if :meth:`drop` is. Raises as ``call``."""
+        """Wait for the reply, and return it. Raises the same errors as ``Transport.call``.
+
+        Call either this method or :meth:`drop`, and only once.
+        """
 
     def drop(self) -> None:
-        """Give the reply up."""
+        """Discard the reply."""
 
 
 class Transport(Protocol):
-    """Sends requests to peers. One per node or client; a client serves nothing.
+    """Sends requests to peers, and serves requests on a node. Thread-safe.
 
-    Safe to use from many threads. No call takes noticeably longer than its timeout.
+    Each node and each client has one transport. No call takes noticeably longer than its timeout.
     """
 
     def listen(self, address: Address) -> Address:
-        """Bind, and return the address with its real port (port 0 asks for a free one).
+        """Bind the address, and return it with the actual port. Port 0 selects a free port.
 
-        Until :meth:`serve`, the port refuses connections; callers in the same process wait. Bulk
-        requests have their own port, which peers find by themselves.
+        Until :meth:`serve` is called, the port refuses connections, and callers in the same process
+        wait. Bulk requests use a separate port, which peers discover automatically.
 
         Raises:
-            PortTakenError: another process listens there.
-            ConfigError: the address is not this machine's, or the credentials do not allow it.
+            PortTakenError: another process is listening on the port.
+            ConfigError: the address does not belong to this machine, or the credentials forbid it.
         """
 
     def serve(self, handler: Handler, to_hold: ToHold | None = None) -> None:
-        """Start answering in background threads with ``handler``, which is called concurrently.
+        """Start serving requests in background threads, which call ``handler`` concurrently.
 
-        Requests that ``to_hold`` holds are answered when there is news, or their time is over. If
-        the asker goes away, the wait ends.
+        If ``to_hold`` returns a Hold for a request, its reply is delayed until there is an update
+        or the hold expires. The wait also ends if the caller disconnects.
         """
 
     def call(self, peer: Address, request: Request, timeout_s: float) -> Message:
         """Send the request and return the reply.
 
-        A request of ``messages.HELD`` says how long its answer can be held. The reply can be that
-        much later, if the peer shows signs of life.
+        The requests in ``messages.HELD`` are long polls, which specify how long the reply can be
+        delayed. The timeout is extended by that time, as long as the peer sends heartbeats.
 
         Raises:
-            Unreachable: no reply within ``timeout_s``; the request may have been carried out.
-            NotListening: the connection was refused; the request was not carried out.
-            ProtocolError: the peer's reply is not a message, or the request is too large.
+            Unreachable: there was no reply within ``timeout_s``. The request may have been
+                executed.
+            NotListening: the connection was refused. The request was not executed.
+            ProtocolError: the peer's reply is not a valid message, or the request is too large.
         """
 
     def call_series(
@@ -139,22 +147,23 @@ class Transport(Protocol):
         goes_on: Callable[[Message], bool],
         timeout_s: float,
     ) -> list[Message]:
-        """Send requests of one kind, whose replies are not held; return these in order.
+        """Send pipelined requests of one type, and return their replies in order.
 
-        A request can be sent before the previous one is answered, so either the requests or the
-        replies must be small. After a reply for which ``goes_on`` is false, no more are sent.
-        ``timeout_s`` applies to each request and to each reply, so a slow network is no error.
-        Raises as :meth:`call`.
+        The requests must not be long polls. A request can be sent before the previous reply is
+        received, so either the requests or the replies must be small. Once ``goes_on`` returns
+        False for a reply, no more requests are sent. ``timeout_s`` applies to each request and each
+        reply separately, so a slow network is not an error. Raises the same errors as :meth:`call`.
         """
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> Posted | None:
-        """Send a small request that need not be held, without waiting for the reply.
+        """Send a small request that is not a long poll, without waiting for the reply.
 
-        None if nothing was sent, for example because no connection is open. Then use :meth:`call`.
+        Returns None if nothing was sent, for example because no connection is open. The caller
+        should then use :meth:`call`.
 
         Raises:
             ProtocolError: the request is too large.
         """
 
     def close(self) -> None:
-        """Stop answering, cut open connections, and return when all threads have ended."""
+        """Stop serving, shut down all connections, and wait for all threads to exit."""
