@@ -31,8 +31,7 @@ GROUPS_MIN = 16
 
 
 def open_folder_cache(config: NodeConfig, shared_folder: str = "") -> ManagedStore:
-    """Open the cache in the cluster's shared folder if given, or else in the user's cache
-    folder."""
+    """Open the cache in ``shared_folder`` if given, or else in the user's cache folder."""
     from map_reduce.cache.folder_store import FolderStore
 
     return FolderStore(Path(shared_folder or cache_folder()), config.cache_mb_max)
@@ -58,8 +57,7 @@ def open_ring_cache(
     replicas: int,
     limit_mb: int | None = None,
 ) -> ManagedStore:
-    """Open the cache that is stored in the ring. Nodes pass their ``limit_mb``, and clients do
-    not."""
+    """Open the cache that is stored in the ring. Only nodes pass a ``limit_mb``."""
     from map_reduce.cache.ring_store import GROUP_BYTES_MAX, RingStore
 
     group_bytes_max = GROUP_BYTES_MAX if limit_mb is None else (limit_mb << 20) // GROUPS_MIN

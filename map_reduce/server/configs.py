@@ -205,8 +205,7 @@ class ClusterConfig(_Settings):
         return {setting.name: getattr(self, setting.name) for setting in fields(self)}
 
     def differs_from(self, theirs: Mapping[str, object], where: str) -> str:
-        """Return a message about the first setting that differs from ``theirs``, or "" if all
-        match.
+        """Describe the first setting that differs from ``theirs``. Return "" if all match.
 
         Settings that an older version does not have are assumed to have their default values.
         """

@@ -66,8 +66,7 @@ class ThreadDriver:
         }
 
     def start(self, group: ThreadGroup, steps: Steps[None]) -> None:
-        """Schedule a procedure on one of the group's threads. After :meth:`close`, it is
-        discarded."""
+        """Schedule a procedure on a thread of the group. After :meth:`close`, it is discarded."""
         self._groups[group].run(partial(self.finish, steps))
 
     def finish(self, steps: Steps[T]) -> T:

@@ -1,5 +1,4 @@
-"""Adds a node's handlers for loops, and lets users inspect and cancel loops as if they were
-jobs."""
+"""Adds a node's handlers for loops, which users can inspect and cancel like jobs."""
 
 from __future__ import annotations
 

@@ -331,8 +331,7 @@ class Node:
         self._closers.close()
 
     def stop_calls(self) -> None:
-        """Stop the running calls of this node's workers, and wait until their results are
-        stored."""
+        """Stop the workers' running calls, and wait until their results are stored."""
         self._lender.stop_calls()
         self._parts.executor.attempts.stop_calls()
 
@@ -510,7 +509,6 @@ class Node:
         services.node_counter.update(node.member for node in self._parts.ring.directory.nodes)
 
     def follow_remote_workers(self) -> None:
-        """Keep this node's slot count in sync with the capacity of an external cluster's
-        workers."""
+        """Keep this node's slot count in sync with the workers of an external cluster."""
         if self._parts.local.remote_workers is not None:
             self._parts.local.remote_workers.follow(self._parts.ring.directory.resize)

@@ -15,8 +15,10 @@ from map_reduce.util.hints import own_origin
 
 
 def describe_packages(request: GetPackages, has_slots: bool) -> NodePackages:
-    """Handle a GetPackages request without importing anything. Workers share the node's import
-    path."""
+    """Report which of the requested packages are available, without importing them.
+
+    Workers have the same import path as their node.
+    """
     found = find_versions(request.modules)
     borrowed = tuple(
         module for module, stamp in request.files if module not in found and sees_file(stamp)

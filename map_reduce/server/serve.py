@@ -161,8 +161,7 @@ def serve(
 
 
 def stop_s_max(config: NodeConfig) -> float:
-    """Return a node's shutdown timeout, which covers handing over records and blocks, and
-    exiting."""
+    """Return a node's shutdown timeout: the time to hand over records and blocks, and exit."""
     return 2 * config.handover_s_max + END_S_MAX
 
 

@@ -12,8 +12,10 @@ from map_reduce.system.paths import long_form
 
 
 def check_files(stamps: Sequence[FileStamp], *, on_any_device: bool) -> FilesSeen:
-    """Report whether this node sees a client's files. See :func:`sees_file` for
-    ``on_any_device``."""
+    """Report whether this node sees a client's files.
+
+    See :func:`sees_file` for ``on_any_device``.
+    """
     unseen = [stamp for stamp in stamps if not sees_file(stamp, on_any_device=on_any_device)]
     if not unseen:
         return FilesSeen(True)

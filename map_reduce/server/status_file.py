@@ -80,8 +80,7 @@ class ReportedJob(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JobPrints(msgspec.Struct, frozen=True, array_like=True):
-    """The latest lines printed by a job's tasks. ``before`` is the number of earlier, omitted
-    lines."""
+    """The latest lines printed by a job's tasks. ``before`` counts the earlier lines."""
 
     job_id: str
     lines: tuple[WrittenLine, ...]
@@ -201,8 +200,7 @@ class StatusFileWriter:
         return ScriptJobs(os.getpid(), current_command(), node, tuple(jobs), prints, ended)
 
     def _prints(self) -> Iterator[JobPrints]:
-        """Yield each job's printed lines, newest job first, so that it gets most of the size
-        limit."""
+        """Yield each job's printed lines. The newest job is first to use the size limit."""
         characters_left = CHARACTERS_MAX
         for job_id, latest, count in self._outputs.latest(JOBS_MAX, LINES_MAX):
             lines: list[WrittenLine] = []

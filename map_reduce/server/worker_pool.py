@@ -31,8 +31,7 @@ NICENESS = 5
 
 
 class StartingWorkers(NamedTuple):
-    """The temporary folder and worker spawner of a node, which are created before its worker
-    pool."""
+    """A node's temporary folder and worker spawner, which exist before its worker pool."""
 
     scratch: ScratchFolder
     spawner: WorkerSpawner
@@ -143,7 +142,8 @@ def _launch_settings(
     if user is not None:
         workers = scratch.folder("workers")
         if config.data_folder is not None:
-            make_private(config.data_folder)  # it may not exist yet
+            # The data folder may not exist yet.
+            make_private(config.data_folder)
         # The workers need read access to the files in these folders.
         readable = (scratch.folder("fetched"), config.data_folder or scratch.folder("blocks"))
         scratch.on_restore = partial(user.share, (scratch.path, workers), readable)

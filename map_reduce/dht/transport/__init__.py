@@ -60,10 +60,10 @@ class Hold(Protocol):
     hold_s: float
 
     def wake_by(self, wake: Callable[[], object]) -> None:
-        """Register ``wake`` to be called once there is an update, or immediately if there already
-        is.
+        """Register ``wake`` to be called once, as soon as there is an update.
 
-        ``wake`` can be called from any thread, but never after :meth:`end`. It must not block.
+        If there already is an update, it is called immediately. ``wake`` can be called from any
+        thread, but never after :meth:`end`. It must not block.
         """
 
     def end(self) -> None:
@@ -156,7 +156,7 @@ class Transport(Protocol):
         """
 
     def post(self, peer: Address, request: Request, timeout_s: float) -> Posted | None:
-        """Send a small request that is not a long poll, without waiting for the reply.
+        """Send a small request without waiting for the reply.
 
         Returns None if nothing was sent, for example because no connection is open. The caller
         should then use :meth:`call`.

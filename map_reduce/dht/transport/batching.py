@@ -212,8 +212,7 @@ class BatchSender(Generic[Item]):
                 self._outbox.put(peer, key, submission, len(encoded))
 
     def flush(self) -> None:
-        """Start sending the queued items. Each peer's batch waits for that peer's previous
-        reply."""
+        """Start sending the queued items. A batch waits for its peer's previous reply."""
         with self._lock:
             senders = 0
             while self._outbox.wants_sender():

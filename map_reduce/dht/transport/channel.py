@@ -99,8 +99,7 @@ class Channel:
         server_side: bool = False,
         host: str | None = None,
     ) -> None:
-        """Upgrade the connection to TLS. A client verifies that the server's certificate is for
-        ``host``.
+        """Upgrade the connection to TLS. A client verifies that the server is ``host``.
 
         Raises:
             TimeoutError: the handshake did not complete before the deadline.
@@ -148,11 +147,12 @@ class Channel:
         return byte
 
     def enable_compression(self, *, sends: bool) -> None:
-        """Start accepting compressed frames. With ``sends``, also compress outgoing frames that
-        shrink.
+        """Start accepting compressed frames. With ``sends``, also compress outgoing frames.
 
-        This is meant for a script's connections. They carry its functions and the items and results
-        of its loops, none of which are stored in compressed blocks.
+        A frame is only sent compressed if that makes it smaller.
+
+        Compression is meant for a script's connections. They carry its functions and the items and
+        results of its loops, none of which are stored in compressed blocks.
         """
         self._allowed_flags = message.FLAGS_COMPRESSED
         self._compresses = sends
@@ -170,8 +170,7 @@ class Channel:
     def send(
         self, kind: int, sequence: int, head: bytes, body: bytes | memoryview, deadline: float
     ) -> int:
-        """Send one frame with the body ``head + body``, and return the body's size after
-        compression.
+        """Send ``head + body`` as one frame, and return that size after compression.
 
         Raises:
             TimeoutError: the frame could not be sent completely before the deadline.

@@ -287,8 +287,7 @@ class ConnectionPool:
                 self._greetings[address] = greeting
 
     def _greet_patiently(self, address: Address, plane: str) -> None:
-        """Retry the handshake until it succeeds, the peer is gone, or no caller needs it
-        anymore."""
+        """Retry the handshake until it succeeds, the peer is gone, or no caller needs it."""
         with self._lock:
             greeting = self._greetings[address]
         try:
@@ -353,8 +352,7 @@ class ConnectionPool:
                 self._idle.pop(number).close()
 
     def remember(self, peer: Address, plane: BulkPlane) -> None:
-        """Cache the port and name of a peer's bulk daemon, evicting the oldest entry if
-        necessary."""
+        """Cache the port and name of a peer's bulk daemon. The oldest entries are evicted."""
         with self._lock:
             self._planes.pop(peer, None)
             self._planes[peer] = plane
@@ -367,8 +365,7 @@ class ConnectionPool:
             self._planes.pop(peer, None)
 
     def bulk_plane(self, peer: Address) -> BulkPlane | None:
-        """Return the port and name of a peer's bulk daemon, as last reported by its control
-        daemon."""
+        """Return the cached port and name of a peer's bulk daemon, if they are known."""
         self._reset_after_fork()
         with self._lock:
             return self._planes.get(peer)

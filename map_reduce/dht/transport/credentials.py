@@ -96,8 +96,7 @@ class Token:
         return "Token(…)"
 
     def check_listening(self, address: Address) -> None:
-        """Raise ConfigError unless the address is on loopback, the only network that a token
-        covers."""
+        """Raise ConfigError unless the address is on loopback. Tokens only work there."""
         if not address.is_loopback:
             raise ConfigError(
                 f"cannot listen on {address}: without certificates a node listens on loopback "
@@ -233,8 +232,7 @@ def _find_issuer_expiry(certificate: dict[str, Any], context: ssl.SSLContext) ->
 
 
 def identify_caller(certificate: dict[str, Any] | None) -> Caller | None:
-    """Return the identity in a certificate from ``getpeercert``, or None if it has no valid
-    role."""
+    """Return the identity in a ``getpeercert`` certificate, or None if it has no valid role."""
     names = (certificate or {}).get("subjectAltName", ())
     roles = [value[len(ROLE_URI) :] for kind, value in names if value.startswith(ROLE_URI)]
     if len(roles) != 1 or roles[0] not in [role.value for role in Role]:
@@ -313,7 +311,7 @@ def _make_context(protocol: int, authorities: Path, certificate: Path, key: Path
 
 
 def _no_password() -> str:
-    """Return an empty password, so that OpenSSL does not prompt for that of an encrypted key."""
+    """Return an empty password, so that OpenSSL does not prompt if a key is encrypted."""
     return ""
 
 

@@ -107,8 +107,10 @@ class SlowPeerAllowance:
         return self._extra_s.get(peer, 0.0)
 
     def answered(self, peer: Address, took_s: float) -> None:
-        """Set the peer's extension to four times this response time, but reduce it by 10 % at
-        most."""
+        """Set the peer's extension to four times this response time, or 90 % of its last value.
+
+        The larger of the two is used.
+        """
         extra_s = min(max(4 * took_s, 0.9 * self.allowance_s(peer)), self.EXTRA_S_MAX)
         if extra_s < 4 * LoadAllowance.DELAY_S_MIN:
             self._extra_s.pop(peer, None)

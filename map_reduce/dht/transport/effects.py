@@ -95,8 +95,7 @@ class WakeEvent(Protocol):
 
 
 class Sleep(NamedTuple):
-    """An effect that waits for ``seconds``. On a real node, setting ``until`` interrupts the
-    wait."""
+    """An effect that waits for ``seconds``, or on a real node until ``until`` is set."""
 
     seconds: float
     until: WakeEvent | None = None

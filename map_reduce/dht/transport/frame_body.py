@@ -32,8 +32,7 @@ def call_head(obj: str, method: str) -> bytes:
 
 
 def read_call(body: bytes | bytearray) -> tuple[str, str, memoryview]:
-    """Parse a call frame into object, method and argument. Raises ProtocolError if it is
-    invalid."""
+    """Parse a call frame into object, method and argument, or raise ProtocolError."""
     names = bytes(body[:CALL_NAMES_BYTES_MAX]).split(b"\n", 2)
     if len(names) != 3 or names[0][:1] != b"c":
         raise ProtocolError("the frame holds no call")

@@ -73,8 +73,7 @@ _TOKEN_HOLDER = Caller(Role.NODE, "of this user")
 
 
 class GreetingRefused(ConnectionError):
-    """The handshake reached a different daemon than expected, or the daemon rejected this
-    caller."""
+    """The handshake reached the wrong daemon, or the daemon rejected this caller."""
 
 
 class OtherProtocol(GreetingRefused):

@@ -114,13 +114,11 @@ class Peers:
 
     @property
     def allowance_s(self) -> float:
-        """The number of seconds currently added to timeouts. It is 0 unless nodes are
-        overloaded."""
+        """The number of seconds added to timeouts, which is 0 unless nodes are overloaded."""
         return 0.0 if self._deadlines is None else self._deadlines.allowance_s
 
     def is_silent(self, peer: Address) -> bool:
-        """Return whether the last request to a peer got no reply. It may be frozen or
-        partitioned."""
+        """Return whether a peer missed its last reply. It may be frozen or partitioned."""
         return peer in self._silent
 
     @property

@@ -182,8 +182,7 @@ class ConnectionServer:
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
 
     def init(self, daemon: Any, host: str, port: int, unixsocket: str | None = None) -> None:
-        """Attach the daemon. Pyro4 calls this from the daemon's constructor, after we have
-        bound."""
+        """Attach the daemon, whose constructor calls this. The listener is already bound."""
         self._daemon = daemon
         host, port = self.sock.getsockname()[:2]
         self.locationStr = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -282,8 +281,7 @@ class ConnectionServer:
                 )
 
     def _admit(self, channel: ServedChannel) -> bool:
-        """Start a thread for a new connection, evicting another if needed. Return False on
-        failure."""
+        """Start a connection's thread, evicting another if needed. Return False on failure."""
         with self._lock:
             if self._stopping.is_set() or len(self._evicted) >= EVICTED_MAX:
                 return False
@@ -390,8 +388,7 @@ class Rpc:
         self._handler = handler
 
     def rpc(self, data: memoryview, caller: Caller, wait: AwaitRequest) -> bytes:
-        """Handle an encoded request and return the encoded reply. Errors from ``wait``
-        propagate."""
+        """Handle an encoded request and return the encoded reply. ``wait`` can raise."""
         return answer(self._handler, data, caller, wait)
 
 

@@ -83,8 +83,7 @@ def normalize_host(host: str) -> str:
 
 
 def explain_denial(caller: Caller, request: Request) -> str | None:
-    """Return a human-readable reason why the caller may not send this request, or None if it
-    may."""
+    """Return a human-readable reason to deny the request, or None if it is allowed."""
     body = request.body
     sender = request.sender
     if caller.role is Role.NODE:
