@@ -1,8 +1,8 @@
-"""Chooses the members of an archive that are read.
+"""Selects which members of an archive to read.
 
-With a pattern, they are its matches. Without one, they are all that can have records
-(``file_choice.py``), hidden ones too. Only what macOS and Windows add is skipped without a
-warning.
+With a pattern, the matching members are read. Without a pattern, every member that can contain
+records is read (``detection/file_choice.py``), even if it is hidden. Skipped members cause a
+warning, except for the system files that macOS and Windows add.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from map_reduce.readers.storage.streams import PushbackStream, Stream
 from map_reduce.readers.text.encoding import DETECTION_BYTES, detect_encoding
 
 _MACOS_FOLDER = "__MACOSX"
-"""The Finder puts the ``._*`` files of a zip archive into this folder."""
+"""Folder in which the macOS Finder puts the ``._*`` files of a zip archive."""
 
 _TOOL_FOLDERS = (".git", ".hg", ".svn", ".ipynb_checkpoints")
-"""They have copies and older versions of the files beside them."""
+"""Folders in which tools store copies and older versions of the user's files."""
 
 _LINK = "links or devices, which have no content"
 
@@ -41,10 +41,12 @@ _Members = Iterable[tuple[str, Stream | None]]
 def choose_members(
     source: Any, packing: str, path: str, format: TextFormat, pattern: str
 ) -> Iterator[tuple[str, Stream]]:
-    """Yield the members to read, and then warn of the others. Read each before the next one.
+    """Yield the name and stream of each selected member, then warn about the skipped members.
+
+    The caller must finish reading each stream before it requests the next member.
 
     Raises:
-        InputUnreadableError: the archive is damaged, or none of its files is chosen.
+        InputUnreadableError: the archive is corrupt, or none of its files is selected.
     """
     members = open_members(source, packing, path)
     choice = FileChoice(format.rows.kind)
@@ -58,6 +60,7 @@ def choose_members(
 def _with_data(
     members: _Members, format: TextFormat, path: str, choice: FileChoice
 ) -> Iterator[tuple[str, Stream]]:
+    """Yield the members that can contain records, and record the others in ``choice``."""
     has_data = False
     for name, stream in members:
         parts = _split(name)
@@ -88,7 +91,10 @@ def _read_head(stream: Stream) -> bytes | _Damaged:
 
 
 class _Damaged:
-    """A member whose reader gets the error, so that the other members can still be read."""
+    """A stand-in for a corrupt archive member, which raises the error when it is read.
+
+    Deferring the error allows the archive's other members to be read.
+    """
 
     def __init__(self, error: InputUnreadableError) -> None:
         self._error = error
@@ -98,7 +104,7 @@ class _Damaged:
 
 
 def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
-    """Whether a file that begins with these bytes can be decoded."""
+    """Return whether a file that starts with the bytes ``head`` can be decoded as text."""
     if not isinstance(head, bytes):
         return False
     try:
@@ -116,7 +122,10 @@ def _is_text(head: bytes | _Damaged, format: TextFormat, name: str) -> bool:
 def _matching(
     members: _Members, pattern: str, path: str, choice: FileChoice
 ) -> Iterator[tuple[str, Stream]]:
-    """As on a disk, wildcards do not match hidden names. Here those include all system files."""
+    """Yield the members whose names match a glob pattern.
+
+    As on a file system, wildcards do not match hidden names. All system files count as hidden here.
+    """
     wanted = pattern.removeprefix("./").split("/")
     hidden_wanted = [*filter(_is_hidden, wanted)]
     others: list[str] = []
@@ -154,7 +163,7 @@ def _split(name: str) -> list[str]:
 
 
 def _is_hidden(name: str) -> bool:
-    """Whether a file or folder is hidden, or one that macOS or Windows adds to an archive."""
+    """Return whether a file or folder is hidden, or was added by macOS or Windows."""
     return is_hidden_name(name) or is_system_file(name) or name == _MACOS_FOLDER
 
 

@@ -1,10 +1,10 @@
-"""Turns the rows of a data frame or of an Arrow stream into dicts.
+"""Converts the rows of a data frame or an Arrow stream to dicts.
 
-Frames of pandas, Polars and pyarrow can all export their contents in Arrow's form. The client reads
-them from there and sends them by columns. Workers turn them into dicts, many at a time, and need
-these libraries only for values that have no type in Python itself, such as periods.
+pandas, Polars and pyarrow can all export a frame in the Arrow format. The client reads the
+exported data and sends it column by column. Workers convert it to dicts in batches, and need these
+libraries only for values that have no native Python type, such as periods.
 
-A pandas column of Python objects does not go through Arrow, which would force them into one type.
+pandas columns of Python objects bypass Arrow, which would coerce the objects to a single type.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from map_reduce.util.user_warnings import warn
 BATCH_ROWS = 1 << 12
 
 _UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")
-"""The results of pandas' ``infer_dtype`` for objects that Arrow stores unchanged."""
+"""Results of pandas' ``infer_dtype`` for object columns that Arrow stores unchanged."""
 
 
 def is_frame(data: object) -> bool:
@@ -32,22 +32,23 @@ def is_frame(data: object) -> bool:
 
 
 def open_if_stream(data: Any) -> Any:
-    """Return a lazy iterator over the items of an Arrow stream, and any other data unchanged.
+    """Return a lazy iterator over the items of an Arrow stream. Return any other data unchanged.
 
-    The items are rows, unless a loop over the object gives other items that can be sent, such as
-    the values of a Series or the batches of pyarrow's reader.
+    The items are rows, unless iterating over the object yields other picklable items, such as the
+    values of a Series or the batches of a pyarrow reader.
     """
     kind = type(data)
     if not hasattr(kind, "__arrow_c_stream__"):
         return data
     has_items = hasattr(kind, "__iter__") or hasattr(kind, "__getitem__") or is_frame(data)
-    if not has_items or _library(data) in ("arro3", "nanoarrow"):  # their items do not pickle
+    # The items of arro3 and nanoarrow objects cannot be pickled.
+    if not has_items or _library(data) in ("arro3", "nanoarrow"):
         return _warn_if_empty(_read_stream(data))
     return _warn_if_empty(data) if isinstance(data, Iterator) else data
 
 
 def _read_stream(stream: Any) -> Iterator[Any]:
-    """Yield the rows of a stream, with one of its batches in memory at a time."""
+    """Yield the rows of an Arrow stream, holding one record batch in memory at a time."""
     from map_reduce.readers.tables.pyarrow_import import import_pyarrow
 
     pa = import_pyarrow("to read an Arrow stream")
@@ -61,7 +62,8 @@ def _read_stream(stream: Any) -> Iterator[Any]:
     for batch in batches:
         for part in pa.table(batch).to_batches(BATCH_ROWS):
             columns, problems = DataFrameRows.of(part)._values(to_pickle=False)
-            if problems:  # the items of an iterator cannot be marked as bad records
+            # An iterator's items cannot be marked as bad records, so the error is raised here.
+            if problems:
                 raise InputUnreadableError(
                     f"a row of the Arrow stream cannot be read: {min(problems.values())}. Exclude "
                     "this column or such rows where the stream is made"
@@ -70,7 +72,10 @@ def _read_stream(stream: Any) -> Iterator[Any]:
 
 
 def _warn_if_empty(items: Iterable[Any]) -> Iterator[Any]:
-    """Yield the items of a stream. One that is used up looks like one of an empty table."""
+    """Yield the items of an Arrow stream, and warn if there are none.
+
+    An exhausted stream is indistinguishable from the stream of an empty table.
+    """
     is_empty = True
     for item in items:
         is_empty = False
@@ -83,24 +88,25 @@ def _warn_if_empty(items: Iterable[Any]) -> Iterator[Any]:
 
 
 def lazy_frame_method(data: object) -> str:
-    """Return the name of the method that computes a lazy frame, such as one of Dask; else ""."""
+    """Return the name of the method that computes a lazy frame (Dask's, for example), or ""."""
     kind = type(data)
     methods = [name for name in ("collect", "compute") if hasattr(kind, name)]
     return methods[0] if methods and hasattr(kind, "columns") else ""
 
 
 def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
-    """Return the rows of some columns as dicts. A pickled :class:`DataFrameRows` calls this."""
+    """Transpose columns into one dict per row. Unpickling a :class:`DataFrameRows` calls this."""
     if compiled is not None:
         return compiled.rows_of(tuple(names), tuple(map(tuple, columns)))
     return [dict(row) for row in map(zip, repeat(names), zip(*columns, strict=True))]
 
 
 class RowsWithBadRecords(list[Any]):
-    """Rows of a frame, of which some are :class:`~map_reduce.readers.text.lines.Undecodable`."""
+    """A list of frame rows, some of which are
+    :class:`~map_reduce.readers.text.lines.Undecodable`."""
 
     def error(self) -> InputUnreadableError:
-        """The error for a job that does not skip bad records."""
+        """Return the error to raise if the job does not skip bad records."""
         bad = next(row for row in self if type(row) is not dict)
         return bad_row_error(bad.data, bad.reason)
 
@@ -114,16 +120,16 @@ def bad_row_error(place: str, reason: str) -> InputUnreadableError:
 
 
 class DataFrameRows(Sequence[Any]):
-    """The rows of a frame, made on demand.
+    """A lazy sequence of a data frame's rows.
 
     Args:
-        columns: those of the whole frame: arrays of pyarrow, or NumPy arrays of objects.
-        fields: the Arrow field of each column; None for objects.
-        numbers: the numbers of these rows in the frame.
+        columns: the columns of the whole frame, as pyarrow arrays or NumPy object arrays.
+        fields: the Arrow field of each column, or None for an object column.
+        numbers: the positions of these rows in the frame.
 
     Raises:
-        InputTypeError: a column has no type in Arrow, or pyarrow is not installed.
-        InputUnreadableError: a row that is asked for has a value that Python cannot represent.
+        InputTypeError: a column has no Arrow type, or pyarrow is not installed.
+        InputUnreadableError: a requested row has a value that Python cannot represent.
     """
 
     def __init__(
@@ -185,12 +191,13 @@ class DataFrameRows(Sequence[Any]):
         return type(rows), ([*rows],)
 
     def extended_by(self, more: Sized) -> DataFrameRows:
-        """Return these rows together with those that come next in the frame."""
+        """Return these rows plus the next ``len(more)`` rows of the frame."""
         numbers = range(self._numbers.start, self._numbers.stop + len(more))
         return DataFrameRows(self._names, self._fields, self._columns, numbers)
 
     def list_columns(self) -> list[tuple[Any, Any, Any]]:
-        """Return the name, the field and the array of each column; for objects, None and a list."""
+        """Return ``(name, field, array)`` for each column, or ``(name, None, list)`` for
+        objects."""
         rows = slice(self._numbers.start, self._numbers.start + len(self))
         return [
             (
@@ -202,7 +209,7 @@ class DataFrameRows(Sequence[Any]):
         ]
 
     def sample(self, every: int = 1) -> list[tuple[int, Any]]:
-        """Return rows at this distance with their numbers in the frame, without bad records."""
+        """Return every n-th row with its position in the frame, omitting bad records."""
         parts = [self] if every == 1 else [self[at : at + 1] for at in range(0, len(self), every)]
         pairs = (pair for part in parts for pair in zip(part._numbers, part._rows(), strict=True))
         return [(number, row) for number, row in pairs if type(row) is dict]
@@ -212,7 +219,8 @@ class DataFrameRows(Sequence[Any]):
         rows = rows_of(self._names, columns) if columns else [{} for _ in self._numbers]
         if not problems:
             return rows
-        from map_reduce.readers.text.lines import Undecodable  # late: small jobs do not load it
+        # Imported lazily, because small jobs do not need this module.
+        from map_reduce.readers.text.lines import Undecodable
 
         marked = RowsWithBadRecords(rows)
         for at, reason in problems.items():
@@ -220,7 +228,7 @@ class DataFrameRows(Sequence[Any]):
         return marked
 
     def _values(self, *, to_pickle: bool) -> tuple[list[list[Any]], dict[int, str]]:
-        """Return the values by columns, and the reasons why rows are bad."""
+        """Return each column's values, and a dict that maps bad rows' indexes to the reasons."""
         from map_reduce.readers.tables.arrow_values import column_values
 
         problems: dict[int, str] = {}
@@ -234,10 +242,10 @@ class DataFrameRows(Sequence[Any]):
 
 
 def _check_columns(frame: Any) -> None:
-    """Check what would be lost without an error.
+    """Reject frames whose conversion to Arrow would silently lose data.
 
     Raises:
-        InputTypeError: names occur twice, or Polars would export the addresses of objects.
+        InputTypeError: a column name is duplicated, or Polars would export pointers to objects.
     """
     names = frame.schema.names if _library(frame) == "pyarrow" else frame.columns
     if duplicates := [name for name, count in Counter(names).items() if count > 1]:
@@ -252,7 +260,9 @@ def _check_columns(frame: Any) -> None:
 def _arrow_table(pa: Any, frame: Any) -> Any:
     try:
         return pa.table(frame)
-    except Exception as error:  # of pyarrow or the frame's library, which have several kinds
+    except Exception as error:
+        # pyarrow and the frame libraries raise many exception types. For Polars, convert each
+        # column separately to find the one that fails.
         for name in frame.columns if _library(frame) == "polars" else ():
             try:
                 pa.table(frame[[name]])
@@ -276,22 +286,23 @@ def _library(frame: object) -> str:
 
 
 def _rows_advice(frame: object) -> str:
-    """Say how the frame's own library makes rows."""
+    """Return a hint on how to convert the frame to rows with its own library."""
     if is_pandas(frame):
         return 'frame.to_dict("records")'
     return "frame.to_dicts()" if _library(frame) == "polars" else "a list of its rows"
 
 
 def is_pandas(frame: object) -> bool:
-    """Whether this is a frame of pandas, or of a subclass."""
+    """Return whether the frame's class is, or inherits from, a pandas class."""
     return any(kind.__module__.partition(".")[0] == "pandas" for kind in type(frame).__mro__)
 
 
 def _with_index(frame: Any) -> dict[Any, Any]:
-    """Return the columns and the levels of the index by name.
+    """Return a pandas frame's columns and index levels, keyed by name.
 
-    A level without a name of its own gets the one that ``reset_index`` would give it. An index of
-    integers is left out if it has no name, or repeats the column of its name.
+    A level that is unnamed, or whose name is taken, gets the name that ``reset_index`` would give
+    it. An integer index is omitted if it is unnamed, or if it duplicates the column of the same
+    name.
     """
     import pandas
 
@@ -313,7 +324,7 @@ def _with_index(frame: Any) -> dict[Any, Any]:
 
 
 def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
-    """Return a column as an array of pyarrow, or as a NumPy array if it contains objects."""
+    """Convert a pandas column to a pyarrow array, or to a NumPy array if it contains objects."""
     import pandas
 
     from map_reduce.readers.tables.arrow_values import simplify_column
@@ -323,14 +334,15 @@ def _pandas_column(pa: Any, frame: Any, name: Any, column: Any) -> Any:
         return column.to_numpy(object, copy=True)
     try:
         return simplify_column(pa.array(column, from_pandas=True))
-    except UnicodeEncodeError:  # half a surrogate pair
+    except UnicodeEncodeError:
+        # A string contains a lone surrogate, which Arrow cannot store.
         return column.to_numpy(object, copy=True)
     except (pa.ArrowException, TypeError, ValueError) as error:
         raise _unsupported_error(frame, name, str(error)) from error
 
 
 def _python_value(cell: Any) -> Any:
-    """Return an object of a pandas column in Python's own types, as far as that is exact."""
+    """Convert a cell of a pandas object column to native Python types, if that is lossless."""
     kind = type(cell)
     if kind in (date, str, int, bool, bytes) or cell is None:
         return cell

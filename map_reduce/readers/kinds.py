@@ -1,9 +1,9 @@
-"""Chooses the reader for each kind of record.
+"""Selects the reader for each record kind.
 
-Each kind is a subclass of :class:`~map_reduce.readers.record_kind.RecordKind`. The larger ones have
-their own modules, which are imported only if there are such records. To add a kind: write a class,
-add its name to :data:`_KINDS`, and define what users write in ``map_reduce/files.py``.
-``tests/integration/input/test_input_kinds.py`` shows what is still missing.
+Each kind is a subclass of :class:`~map_reduce.readers.record_kind.RecordKind`. The larger readers
+have their own modules, which are imported on demand. To add a kind, write a class, register it in
+:data:`_KINDS`, and define its public input class in ``map_reduce/files.py``.
+``tests/integration/input/test_input_kinds.py`` then shows which steps are missing.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ def get_record_kind(format: TextFormat) -> RecordKind:
 
 
 def detect_format(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int, int]:
-    """Detect a text's format from its first bytes, and the byte and line where its records begin.
-    :func:`detect_encoding` does the same for lines.
+    """Detect a file's format from its first bytes.
+
+    Returns the format, and the byte offset and line number of the first record. For plain lines,
+    :func:`detect_encoding` is sufficient.
 
     Raises:
         InputEncodingError: see :func:`detect_encoding`.
-        InputUnreadableError: the columns of CSV cannot be separated, or have no names.
+        InputUnreadableError: the separator or the column names of a CSV file cannot be determined.
     """
     kind = get_record_kind(format)
     if not kind.is_text:
@@ -42,7 +44,7 @@ def detect_format(first: bytes, format: TextFormat, path: str) -> tuple[TextForm
 
 
 class WholeText(RecordKind):
-    """The text of a file, with ``\\n`` as line ends. Its key is the path."""
+    r"""Reads a whole file as one string with ``\n`` line endings. The record's key is the path."""
 
     unit = ""
     is_cut = False
@@ -63,13 +65,14 @@ class WholeText(RecordKind):
         try:
             text = data.decode(form.encoding, form.errors)
         except UnicodeError:
-            decoded = lines.decoded(data)  # raises, or names the line
+            # Decoding line by line either raises a detailed error or identifies the bad line.
+            decoded = lines.decoded(data)
             return next((line for line in decoded if type(line) is Undecodable), "")
         return text.replace("\r\n" if form.line_end == "\n" else form.line_end, "\n")
 
 
 class WholeBytes(WholeText):
-    """The bytes of a file, unchanged."""
+    """Reads a whole file as one record of raw bytes."""
 
     is_text = False
 
@@ -78,7 +81,7 @@ class WholeBytes(WholeText):
 
 
 class MemberBytes(WholeBytes):
-    """The bytes of each member of an archive, unchanged."""
+    """Reads each member of an archive as one record of raw bytes."""
 
     is_in_archive = True
 

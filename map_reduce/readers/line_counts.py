@@ -1,10 +1,10 @@
-"""Counts the lines in parts of files, and follows their quotes, each part without the others.
+"""Counts lines and tracks CSV quoting in byte ranges of files, independently for each range.
 
-A part does not know whether it begins inside a quoted field of CSV. So its count says for both
-cases whether it ends inside one. The counts of all parts, taken in order, then give the exact line
-number and the exact state at every cut (``client/inputs/files/line_boundaries.py``).
+It is unknown whether a range starts inside a quoted CSV field, so its result reports for both cases
+whether it ends inside one. Combining the results in order gives the exact line number and quoting
+state at every boundary (``client/inputs/files/line_boundaries.py``).
 
-Reading releases the interpreter's lock, and so does compiled code that counts.
+Ranges are counted in threads, since both reading and the C extension's counting release the GIL.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 READ_BYTES = 1 << 18
-"""Size of each read; it stays in a processor's cache until its lines are counted."""
+"""Size of each read. It is small enough to stay in the CPU cache until its lines are counted."""
 
 FIRST_READ_BYTES = 1 << 10
-"""A search for the end of a line begins with reads of this size."""
+"""Initial read size when searching for the end of a line."""
 
 THREADS_MAX = 8
 
@@ -41,10 +41,12 @@ BYTES_PER_THREAD_MIN = 4 << 20
 def count_lines(
     parts: Sequence[FileText], on_progress: Callable[[], object] = lambda: None
 ) -> list[LineCount]:
-    """Count each part, which begins and ends at a line end, with a thread for each processor.
+    """Count the lines in each byte range, using up to one thread per CPU.
+
+    Each range must start and end at a line boundary.
 
     Raises:
-        InputError: a file cannot be read, or has become shorter.
+        InputError: a file cannot be read, or has been truncated.
     """
     stopped = threading.Event()
 
@@ -63,14 +65,16 @@ def count_lines(
     size_bytes = sum(part.end - part.start for part in parts)
     threads = min(processors(), THREADS_MAX, len(parts), size_bytes // BYTES_PER_THREAD_MIN)
     if threads > 1:
-        from concurrent.futures import ThreadPoolExecutor  # late: most inputs are small
+        # Imported lazily, because most inputs are too small to need threads.
+        from concurrent.futures import ThreadPoolExecutor
 
         with ThreadPoolExecutor(threads, "count-lines") as pool:
             try:
                 return [*pool.map(count, parts)]
             except RuntimeError as error:
                 log.info("the lines of %s are counted by one thread: %s", parts[0].path, error)
-            finally:  # after an error or Ctrl-C, the others end with their current piece
+            finally:
+                # After an error or Ctrl-C, the other threads stop after their current chunk.
                 stopped.set()
         stopped.clear()
     return [*map(count, parts)]
@@ -110,12 +114,13 @@ def read_range(
     width: int,
     size: int = FIRST_READ_BYTES,
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield the bytes from ``start`` to ``end`` in pieces that grow from this ``size``, with their
-    positions, which are multiples of ``width``.
+    """Yield ``(offset, chunk)`` pairs for the bytes from ``start`` to ``end``.
+
+    The chunks grow, starting at ``size`` bytes. Their offsets are multiples of ``width``.
 
     Raises:
         InputChangedError: the file ends before ``end``.
-        OSError: it cannot be read.
+        OSError: the file cannot be read.
     """
     while start < end:
         size = min(size, READ_BYTES)

@@ -1,6 +1,6 @@
-"""Gives rows the columns that ``partitions=`` names, from folders such as ``year=2026``.
+"""Adds the columns listed in ``partitions=`` to rows, from folder names such as ``year=2026``.
 
-This module is imported only if an input has that argument.
+This module is imported only if an input uses that argument.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _ARROW_TYPES = {
 
 
 def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
-    """Return the values that all rows of a file have.
+    """Return the partition values in a file's path, which apply to all rows of the file.
 
     Raises:
-        InputUnreadableError: the path lacks a column, or its text does not fit the type.
+        InputUnreadableError: a column is missing from the path, or its value has the wrong type.
     """
     texts = find_partition_texts(path)
     values = {}
@@ -54,7 +54,7 @@ def read_partitions(path: str, rows: Rows) -> dict[str, Any]:
 
 
 def read_partition_scalars(path: str, rows: Rows) -> dict[str, Any]:
-    """Do what :func:`read_partitions` does, for Arrow: a missing value has its column's type."""
+    """Like :func:`read_partitions`, but return missing values as typed Arrow nulls."""
     pa = import_pyarrow()
     values = read_partitions(path, rows)
     for name, kind in rows.partitions or ():
@@ -64,7 +64,7 @@ def read_partition_scalars(path: str, rows: Rows) -> dict[str, Any]:
 
 
 def add_partitions(lines: Lines, batches: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
-    """Yield the same batches, whose dicts have these columns. Raises as :func:`read_partitions`."""
+    """Yield the batches with partition columns added. Raises like :func:`read_partitions`."""
     values = read_partitions(lines.path, lines.format.rows)
     for batch in batches:
         for record in batch[1]:

@@ -1,7 +1,8 @@
-"""Placeholders for cells that have no exact value in this process.
+"""Placeholders for cells whose values cannot be represented exactly in this process.
 
-A job that does not use such a cell runs as usual, even if it passes whole rows on. A use that needs
-the exact value raises an error that names the column. This module needs neither pyarrow nor pandas.
+A job that does not use such a cell runs normally, even if it passes whole rows along. Any operation
+that needs the exact value raises an error that names the column. This module needs neither pyarrow
+nor pandas.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ _OPERATIONS = (
 
 
 class CellPlaceholder:
-    """Raises an error on any use but ``repr``, ``isinstance``, copying and pickling."""
+    """A stand-in for a cell value that cannot be represented.
+
+    Every operation except ``repr``, ``isinstance``, copying and pickling raises an error.
+    """
 
     __slots__ = ("_arguments", "_column", "_kind")
 
@@ -38,14 +42,15 @@ class CellPlaceholder:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """The class of the real value, so that ``isinstance`` selects the same cells."""
+        """The class of the real value, so that ``isinstance`` treats the placeholder like it."""
         return self._kind
 
     def __repr__(self) -> str:
         return f"<unreadable value of column {self._column!r}, stored as {self._arguments!r}>"
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # libraries ask for their protocols
+        # Libraries probe for protocol attributes, and expect AttributeError.
+        if name.startswith("_"):
             raise AttributeError(name)
         raise self._error()
 
@@ -62,7 +67,7 @@ for _operation in _OPERATIONS.split():
 
 
 class InvalidTime(CellPlaceholder):
-    """A time of day that has nanoseconds or lies outside a day."""
+    """Placeholder for a time of day that has nanoseconds or is outside the 24-hour range."""
 
     __slots__ = ()
 
@@ -78,9 +83,10 @@ class InvalidTime(CellPlaceholder):
 
 
 class PandasValue(CellPlaceholder):
-    """A value of a class of pandas. It becomes that value if it is unpickled where pandas is.
+    """Placeholder for a pandas value, used if pandas is not installed.
 
-    The last argument of a timestamp or duration is its value rounded down to microseconds.
+    Unpickling it in a process that has pandas produces the real value. For a timestamp or duration,
+    the last argument is the value rounded down to microseconds.
     """
 
     __slots__ = ()
@@ -102,7 +108,7 @@ class PandasValue(CellPlaceholder):
 
 
 def pandas_value(column: Any, kind: type, name: str, *arguments: Any) -> Any:
-    """Return a value of the pandas class ``name``, or a placeholder if pandas is missing."""
+    """Return an instance of the pandas class ``name``, or a placeholder if pandas is missing."""
     if (pandas := _import_pandas()) is None:
         return PandasValue(column, kind, name, *arguments)
     return _MAKERS[name](pandas, *arguments)

@@ -1,4 +1,4 @@
-"""The base class of the readers that make records of a text."""
+"""The base class for readers that parse a file's contents into records."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from map_reduce.messages.splits import Rows, TextFormat
 from map_reduce.readers.text.lines import Lines, PieceAt
 
 NumberedRecords = tuple[Sequence[int], list[Any], int]
-"""The numbers of the lines in which some records begin, the records, and how many bytes of the
-split were read up to their end."""
+"""A batch of records: the line number on which each record starts, the records themselves, and the
+number of the split's bytes read so far.
+"""
 
 
 class ConvertedText(ABC):
-    """The pieces of a text that is made from a file of another form.
+    """An iterable of text chunks that were converted from a file in another format.
 
     Attributes:
-        findings: what was recognised in the file so far, each with the argument that overrides it.
+        findings: the settings detected in the file so far, each with the argument that overrides
+            it.
     """
 
     def __init__(self) -> None:
@@ -29,20 +31,20 @@ class ConvertedText(ABC):
 
 
 class RecordKind:
-    """The reader of one kind of record.
+    """The reader for one kind of record.
 
-    This base class reads lines; subclasses override what differs.
+    This base class reads plain lines. Subclasses override it for other formats.
 
     Attributes:
-        unit: what the numbers of records count, in words; "" if a file is one record, with its path
-            as the key.
-        is_text: whether they are text, which can be packed and has an encoding.
+        unit: the word for what record numbers count, such as "line". It is "" if each file is a
+            single record, whose key is the path.
+        is_text: whether the input is text, which has an encoding and can be compressed.
         is_in_archive: whether each file must be an archive, whose members are the records.
         is_table: whether this is a :class:`~map_reduce.readers.tables.rows.TableRows`.
-        is_packed: whether the format is compressed in itself.
-        is_cut: whether a file can be cut between records.
-        is_scanned: whether a worker reads everything before its part of a file.
-        follows_lines: whether records end at line ends, whatever these are.
+        is_packed: whether the file format has built-in compression.
+        is_cut: whether a file can be split between records.
+        is_scanned: whether a worker must read all data that precedes its split.
+        follows_lines: whether every line ending, however it is defined, ends a record.
     """
 
     unit = "line"
@@ -59,43 +61,46 @@ class RecordKind:
 
     @property
     def unpacks(self) -> bool:
-        """Whether compressed files and archives are opened."""
+        """Whether compressed files are decompressed and archives are extracted."""
         return self.is_text or self.is_in_archive
 
     def initial_format(self, format: TextFormat) -> TextFormat:
-        """Return the format before anything is known about the text."""
+        """Return the format to use before any of the file has been inspected."""
         return format
 
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
-        """Add what the first bytes show about the format, after :func:`detect_encoding` has found
-        that the text starts at ``start``. Also returns the byte and line of the first record."""
+        """Complete the format from the file's first bytes.
+
+        ``start`` is the offset of the text, as found by :func:`detect_encoding`. Returns the
+        format, and the byte offset and line number of the first record.
+        """
         return format, start, 0
 
     def unwrapped(
         self, lines: Lines, pieces: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        """Return the text that contains the records, without anything around it, and its format."""
+        """Strip any container around the records, and return the inner text's format and chunks."""
         return lines.format, pieces
 
     def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        """Yield the same bytes, cut at ends of records.
+        """Yield the same bytes in chunks that end at record boundaries.
 
         Raises:
-            InputUnreadableError: a row of CSV is too long.
+            InputUnreadableError: a CSV row is too long.
         """
         return lines.whole(pieces)
 
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        """Read the records of a text, or of a part that begins with line ``first_line``.
+        """Yield batches of records from chunks whose first line has the number ``first_line``.
 
-        If ``lines`` keep bad records, :class:`Undecodable` replaces invalid ones.
+        If ``lines.keep_bad`` is set, invalid records are replaced with :class:`Undecodable`.
 
         Raises:
-            InputEncodingError, InputUnreadableError: a record is invalid; the error names its line.
+            InputEncodingError, InputUnreadableError: a record is invalid. The error names its line.
         """
         number = first_line
         for batch, bytes_in in lines.read(pieces):
@@ -103,23 +108,22 @@ class RecordKind:
             number += len(batch)
 
     def count(self, lines: Lines, data: bytes) -> int:
-        """How much the numbers of records grow over some bytes of :meth:`whole`."""
+        """Return by how much the record number advances over a chunk from :meth:`whole`."""
         return lines.ends.count(data)
 
     def sign(self, format: TextFormat) -> bytes:
-        """Return the character, such as a quote, that opens and closes fields with line ends in
-        them; b"" if there is none."""
+        """Return the encoded quote character that encloses multi-line fields, or b"" if none."""
         return b""
 
     def ends_open(self, blocks: Iterable[bytes], format: TextFormat) -> tuple[bool, bool]:
-        """Return ``LineCount.ends_open`` for a text, given as :func:`lines_backwards` yields it."""
+        """Compute ``LineCount.ends_open`` from the blocks that :func:`lines_backwards` yields."""
         return False, True
 
     def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
-        """Return the number of bytes and lines from a cut up to the next record.
+        """Return the number of bytes and lines from a split boundary to the next record.
 
         Args:
-            lines: the lines after the cut.
-            is_open: whether the cut is inside a field that :meth:`sign` has opened.
+            lines: the lines after the boundary.
+            is_open: whether the boundary is inside a quoted field (see :meth:`sign`).
         """
         return 0, 0

@@ -1,8 +1,8 @@
-"""Opens a split as streams of bytes: one for a plain file, or one for each file in an archive.
+"""Opens a split as byte streams: one for a plain file, or one for each member of an archive.
 
-A file can grow while a job reads it, as logs do. It is read up to its length at submission, which
-each split contains. If the length is the same, the time of the last change must be too. If the file
-has grown, it must be the same file, with the same bytes at its former end.
+A file, such as a log, can grow while a job reads it. It is read only up to its size at submission,
+which each split records. If the size is unchanged, the modification time must be unchanged too. If
+the file has grown, it must still be the same file, and the bytes at its former end must match.
 """
 
 from __future__ import annotations
@@ -37,42 +37,44 @@ if TYPE_CHECKING:
 
 
 NESTED_MAX = 8
-"""The deepest nesting of packed files. Some archives contain themselves."""
+"""Maximum nesting depth of compression and archives. Some archives contain themselves."""
 
 
 PIECE_BYTES = 1 << 17
-"""How much to read at a time: little enough to stay in a processor's cache until it is mapped."""
+"""Default read size. It is small enough for a chunk to stay in the CPU cache until it is mapped."""
 
 LINES_BEFORE_BYTES_MAX = 1 << 30
-"""To count the lines before a part of a file, no more than this is read."""
+"""Maximum number of bytes to read in order to count the lines that precede a split."""
 
 
 class Text(NamedTuple):
-    """Text to read as one unit: a file, a part of it, or an archive's member."""
+    """A stream of text to read as a unit: a file, a byte range of a file, or an archive member."""
 
     path: str
     format: TextFormat
     start: int
-    """The position of its first byte in the (unpacked) file."""
+    """Offset of the first byte in the file, after any decompression."""
 
     first_line: int
     pieces: Iterable[PieceAt]
     packed: bool
 
     def lines(self, *, keep_bad: bool = False) -> Lines:
-        """The lines of this text, which read its ``pieces``."""
+        """Return a :class:`Lines` decoder for this stream's chunks."""
         return Lines(self.path, self.format, self.start, packed=self.packed, keep_bad=keep_bad)
 
 
 def read_text_streams(
     split: FileText, piece_bytes: int = 0, needed: tuple[str, ...] | None = None
 ) -> Generator[Text, None, None]:
-    """Yield the texts of a split in order. Read each text before the next one.
+    """Yield the text streams of a split in order. Consume each one before requesting the next.
 
-    ``piece_bytes``: how much to read at a time. ``needed``: the columns that a table must keep for
-    a scanner; () means all, and None that there is no scanner.
+    Args:
+        piece_bytes: the read size, or 0 for the default.
+        needed: the table columns that a scanner needs. () means all columns, and None means that
+            there is no scanner.
 
-    Raises (also while the pieces are read):
+    Raises (also while the chunks are read):
         InputMissingError, InputUnreadableError, InputChangedError, InputEncodingError: each
         message names the file.
     """
@@ -97,23 +99,23 @@ def read_text_streams(
         if split.is_of_packed:
             for text in _unpack_texts(source, split.path, split.format, source, size):
                 yield _cut_to_split(text, split)
-        elif split.start:  # its format was detected when it was cut
+        elif split.start:
+            # The format was already detected when the file was split.
             pieces = _read_pieces(source, source, size)
             yield Text(split.path, split.format, split.start, split.first_line, pieces, False)
         else:
             for text in _unpack_texts(source, split.path, split.format, source, size):
-                if (
-                    split.first_line and text.path == split.path
-                ):  # members of archives have their own numbers
+                # Archive members have their own line numbers, so they are not shifted.
+                if split.first_line and text.path == split.path:
                     text = text._replace(first_line=split.first_line + text.first_line)
                 yield text
         file.check_unchanged(split)
 
 
 def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator[Text]:
-    """Yield the texts of a source that can be read only once, such as standard input.
+    """Yield the text streams of a source that can be read only once, such as standard input.
 
-    Raises (also while the pieces are read):
+    Raises (also while the chunks are read):
         InputUnreadableError, InputEncodingError: each message names the file.
     """
     try:
@@ -128,21 +130,22 @@ def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator
 
 
 def peek_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Generator[Text, None, None]:
-    """Yield the texts at the beginning of a pipe, and leave them for :func:`read_pipe_texts`.
+    """Yield the text streams at the start of a pipe, without consuming the data.
 
-    Raises InputError and OSError.
+    :func:`read_pipe_texts` can still read the whole pipe afterwards. Raises InputError or OSError.
     """
     source = PipeStream(io.BytesIO(peek_pipe(path)))
     yield from _unpack_texts(source, path, format, source, piece_bytes)
 
 
 def read_downloaded_texts(split: FileText, piece_bytes: int) -> Generator[Text, None, None]:
-    """Yield the texts of a remote file that can only be downloaded whole.
+    """Yield the text streams of a remote file that can only be downloaded as a whole.
 
-    Raises (also while the pieces are read):
+    Raises (also while the chunks are read):
         InputMissingError, InputUnreadableError, InputEncodingError: each message names the file.
     """
-    from map_reduce.readers.storage.remote import download_file  # late: few jobs need it
+    # Imported lazily, because few jobs read remote files.
+    from map_reduce.readers.storage.remote import download_file
 
     with download_file(split) as file:
         size = os.fstat(file.fileno()).st_size
@@ -169,8 +172,9 @@ def _table_text(
 def _read_piped_table(
     path: str, pipe: Stream, format: TextFormat, piece_bytes: int
 ) -> Iterator[Text]:
-    """Read a table from a pipe. It is stored first, because its index is at its end."""
-    import shutil  # both late: worker processes do not need them
+    """Read a table from a pipe via a temporary file, because the table's index is at its end."""
+    # Imported lazily, because worker processes do not need these modules.
+    import shutil
     import tempfile
 
     with tempfile.NamedTemporaryFile(prefix="map-reduce-") as stored:
@@ -190,6 +194,7 @@ def _unpack_texts(
     depth: int = 0,
     is_member: bool = False,
 ) -> Iterator[Text]:
+    """Recursively decompress and extract a stream, and yield the text streams inside it."""
     first = stream.read(max(DETECTION_BYTES, piece_bytes))
     kind = get_record_kind(format)
     if kind.is_in_archive and not is_member:
@@ -199,7 +204,8 @@ def _unpack_texts(
     if not packing:
         format, start, line = detect_format(first[:DETECTION_BYTES], format, path)
         if format.rows.title_lines and (is_member or isinstance(source, PipeStream)):
-            names = format.rows.title_lines + 1  # the script's samples do not cover these texts
+            # The script's samples do not cover archive members or pipes, so warn here.
+            names = format.rows.title_lines + 1
             warn(
                 f"in {path!r}, the lines above line {names} are skipped as a title. To confirm "
                 f"that, pass Csv(…, skip_lines={names - 1}) or --skip-lines {names - 1}",
@@ -224,7 +230,8 @@ def _unpack_texts(
             text = decompress(packed, packing, path)
             yield from _unpack_texts(text, path, format, source, piece_bytes, depth + 1, is_member)
             return
-        from map_reduce.readers.archive_members import choose_members  # late: few jobs need it
+        # Imported lazily, because few jobs read archives.
+        from map_reduce.readers.archive_members import choose_members
 
         pattern = "" if is_member else format.rows.members
         for own_name, member in choose_members(packed, packing, path, format, pattern):
@@ -234,8 +241,11 @@ def _unpack_texts(
 
 
 def _member_texts(texts: Iterator[Text], path: str, format: TextFormat) -> Iterator[Text]:
-    """Yield the texts of a file in an archive. If it is damaged, reading its text raises the error,
-    so that the archive's other files can still be read."""
+    """Yield the text streams of an archive member.
+
+    If the member is corrupt, the error is deferred until its stream is read, so that the archive's
+    other members can still be read.
+    """
     try:
         yield from texts
     except InputUnreadableError as error:
@@ -262,7 +272,10 @@ def _read_pieces(
 
 
 def _cut_to_split(text: Text, split: FileText) -> Text:
-    """The lines of a packed file that belong to a split. All text before them is unpacked too."""
+    """Restrict a decompressed stream to the lines that belong to a split.
+
+    All preceding text has to be decompressed too, and is discarded.
+    """
     lines = Lines(text.path, text.format)
     position = text.start
     number = text.first_line
@@ -292,7 +305,7 @@ def _before_end(
 
 
 def _next_line(data: bytes, at: int, ends: LineEnds) -> int:
-    """The start of the first line at or after ``at`` in some complete lines, or their end."""
+    """Return the offset of the first line that starts at or after ``at``, or ``len(data)``."""
     if at <= 0:
         return 0
     line_end = ends.first(data[at - 1 :])
@@ -300,7 +313,7 @@ def _next_line(data: bytes, at: int, ends: LineEnds) -> int:
 
 
 class SplitStream:
-    """The part of a file that belongs to a split. Positions count from its start."""
+    """A file-like view of a split's byte range. Offsets are relative to the start of the range."""
 
     def __init__(self, file: OpenFile | RemoteFile, split: FileText) -> None:
         self._file = file
@@ -340,9 +353,9 @@ class SplitStream:
 
 
 def lines_before(split: FileText) -> int | None:
-    """Return the number of lines before a part of a file; None if that would take long.
+    """Return the number of lines that precede a split, or None if counting would take too long.
 
-    Raises as :func:`open_file`, and OSError.
+    Raises OSError, or the same errors as :func:`open_file`.
     """
     if split.start > LINES_BEFORE_BYTES_MAX or is_address(split.path):
         return None
@@ -365,17 +378,20 @@ def files_in_split(split: FileText | FileTexts) -> Iterable[FileText]:
         return (split,)
     if not is_address(split.prefix):
         return split.texts()
-    from map_reduce.readers.storage.range_reader import prefetch  # late: few jobs need it
+    # Imported lazily, because few jobs read remote files.
+    from map_reduce.readers.storage.range_reader import prefetch
 
     return prefetch(split.texts())
 
 
 def open_split(split: FileText) -> OpenFile | RemoteFile:
-    """Open the file of a split. Raises as :func:`open_file`."""
+    """Open a split's local or remote file. Raises the same errors as :func:`open_file`."""
     if not is_address(split.path):
         return open_file(split.path)
-    from map_reduce.readers.storage.range_reader import open_remote_file  # late: few jobs need it
+    # Imported lazily, because few jobs read remote files.
+    from map_reduce.readers.storage.range_reader import open_remote_file
 
-    if split.is_of_packed:  # everything before it is read too
+    # A compressed file must be read from its start, wherever the split begins.
+    if split.is_of_packed:
         split = msgspec.structs.replace(split, start=0, end=split.file_size)
     return open_remote_file(split)

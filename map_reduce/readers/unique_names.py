@@ -1,4 +1,4 @@
-"""Gives each column of CSV or of a sheet a name of its own, so that no cell is lost in a dict."""
+"""Makes the column names of a CSV file or sheet unique, so that row dicts lose no cells."""
 
 from __future__ import annotations
 
@@ -8,22 +8,25 @@ from string import ascii_uppercase
 
 
 def name_columns(written: Mapping[int, str]) -> dict[int, str]:
-    """Return the names for a file's row of names. Both are by the positions of the columns.
+    """Return unique column names for a header row. Both mappings are keyed by column position.
 
-    A column without a name gets its letter. Of equal names the first stays, and the others get a
-    number, as in pandas. A name that the file has is never given to another column.
+    An unnamed column gets its spreadsheet letter. Among duplicates, the first keeps its name and
+    the others get a numeric suffix, as in pandas. A name that occurs in the file is never assigned
+    to another column.
 
     >>> [*name_columns(dict(enumerate(["x", "", "x", "", "D"]))).values()]
     ['x', 'B', 'x.1', 'D.1', 'D']
     """
     names = {at: name.strip() for at, name in written.items()}
-    order = sorted(names, key=lambda at: not names[at])  # letters give way to written names
+    # Names from the file take precedence over generated letters.
+    order = sorted(names, key=lambda at: not names[at])
     unique = _number_repeats([names[at] or column_letter(at) for at in order])
     return names | dict(zip(order, unique, strict=True))
 
 
 def name_given_columns(given: Sequence[str]) -> tuple[str, ...]:
-    """Return the names for ``Csv(header=[…])``. Of equal names the last stays, as in a dict."""
+    """Return unique names for ``Csv(header=[…])``. The last duplicate keeps its name, as in a
+    dict."""
     last = {name: at for at, name in enumerate(given)}
     order = sorted(range(len(given)), key=lambda at: last[given[at]] != at)
     unique = _number_repeats([given[at] for at in order])
@@ -31,13 +34,13 @@ def name_given_columns(given: Sequence[str]) -> tuple[str, ...]:
 
 
 def column_letter(position: int) -> str:
-    """Return what spreadsheets call a column: "A" for 0, and "AA" for 26."""
+    """Return the spreadsheet letter of a column: "A" for 0, and "AA" for 26."""
     before, last = divmod(position, len(ascii_uppercase))
     return (column_letter(before - 1) if before else "") + ascii_uppercase[last]
 
 
 def _number_repeats(names: Sequence[str]) -> list[str]:
-    """Give each name that has occurred before the next free number, as in ``x.1``."""
+    """Append the next unused number to each repeated name, as in ``x.1``."""
     taken = set(names)
     numbers: Counter[str] = Counter()
     unique = []

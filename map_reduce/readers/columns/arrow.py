@@ -1,7 +1,8 @@
-"""Scans the record batches of Parquet and Arrow files for the wanted cells.
+"""Scans the record batches of Parquet and Arrow files for the requested cells.
 
-pyarrow decodes the columns, and ``native/scan_arrow.c`` reads their buffers. Columns of other types
-than those named here, and rows with values that Python cannot represent, become dicts.
+pyarrow decodes the columns, and ``native/scan_arrow.c`` reads their buffers. If a column has an
+unsupported type, or a row has a value that Python cannot represent, the rows are converted to dicts
+instead.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _INT_MAX = (1 << 63) - 1
 def scan_table(
     lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords]:
-    """Yield the rows of a table, of which the first has this number. Raises as its reader does."""
+    """Yield a table's rows, numbered from ``number``. Raises the same errors as the table
+    reader."""
     for batch, bytes_in in read_record_batches(lines, pieces):
         has_all = {*wanted.names} <= {*batch.schema.names}
         rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch
@@ -57,12 +59,12 @@ def scan_table(
 
 
 def _are_others_valid(batch: Any, names: tuple[str, ...]) -> bool:
-    """Return whether no value outside of these columns can make its row bad."""
+    """Return whether the columns other than ``names`` are certain to cause no bad records."""
     return len(drop_checked(batch, {*batch.schema.names} - {*names}).columns) == len(names)
 
 
 def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None:
-    """Return the wanted columns as the scanner takes them, or None if it cannot read one."""
+    """Describe the requested columns for the C scanner. Return None if any is unsupported."""
     descriptions = []
     for index, name in enumerate(wanted.function.all):
         field = batch.schema.field(name)
@@ -95,7 +97,7 @@ def _list_buffers(column: Any) -> list[Any]:
 
 
 def _to_plain_layout(column: Any) -> Any:
-    """Return texts that are views, or codes of a dictionary, as an array of texts."""
+    """Cast a string-view or dictionary-encoded string column to a plain string array."""
     kind = column.type.value_type if types.is_dictionary(column.type) else column.type
     if kind == column.type and str(kind) != "string_view":
         return column
@@ -103,12 +105,13 @@ def _to_plain_layout(column: Any) -> Any:
         return column
     try:
         return column.cast(pa.large_string())
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # the ordinary reader takes it
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        # The scanner rejects this layout, so the regular reader handles the column.
         return column
 
 
 def _find_kind(kind: Any, is_number: bool) -> int | None:
-    """Return the kind of cell for a type of Arrow, or None if there is none."""
+    """Return the scanner's cell kind for an Arrow type, or None if the type is unsupported."""
     if types.is_integer(kind):
         return cells.INT
     if types.is_float64(kind) or types.is_float32(kind):
@@ -129,7 +132,7 @@ def _find_kind(kind: Any, is_number: bool) -> int | None:
 
 
 def _count_item_bytes(kind: Any) -> int:
-    """Return the size of a number, or of the position of a text."""
+    """Return the size in bytes of a fixed-width value, or of an offset in a string array."""
     if types.is_string(kind) or types.is_large_string(kind):
         return 4 if types.is_string(kind) else 8
     return max(1, int(kind.bit_width) // 8)

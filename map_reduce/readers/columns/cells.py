@@ -1,4 +1,4 @@
-"""Defines which cells a task wants, and the form in which it gets them."""
+"""Describes which cells a task needs from each row, and how scanners return them."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from map_reduce.util.native_columns import CompiledCells
 from map_reduce.util.written_numbers import EITHER, UNKNOWN
 
 FIELDS_MAX = 16
-"""How many cells of a row a scanner can pick."""
+"""Maximum number of cells that a scanner can extract from a row."""
 
 PLAIN_ROWS_MIN = 1 << 8
-"""With fewer plain rows between two unusual ones, scanning them does not pay."""
+"""Minimum number of simple rows between two irregular rows for scanning to be worthwhile."""
 
-# The kinds of cells, as in native/cells.h. Those from DATE on are coded as ints.
+# Cell kinds, which must match native/cells.h. DATE and later kinds are encoded as integers.
 INT = 0
 FLOAT = 1
 TEXT = 2
 BOOL = 4
 DATE = 8
 TIMESTAMPS = {"s": 9, "ms": 10, "us": 11}
-DECIMAL = 128  # plus the number of decimal places
+# The kind of a decimal cell is this base value plus the number of decimal places.
+DECIMAL = 128
 
 NUMBERS = {UNKNOWN: 1, ".": 1, ",": 2, EITHER: 3}
-"""For each decimal mark, the texts that a scanner reads as numbers; as in native/cells.h."""
+"""Maps each decimal mark to the scanner's code for the number syntax (see native/cells.h)."""
 
 EPOCH = datetime.datetime(1970, 1, 1)
 TIME_UNITS = {
@@ -43,11 +44,11 @@ ColumnRecords = tuple[Sequence[int], Sequence[Any], int]
 
 
 class FigureFields(NamedTuple):
-    """The columns of an ``aggregate`` by names. A scanner takes it like :class:`Fields`.
+    """The names of the columns that an ``aggregate`` reads. Scanners use it like :class:`Fields`.
 
     Attributes:
-        fields: the columns of the key; there can be none.
-        is_single: whether the key is one cell, and not a tuple.
+        fields: the key columns, which can be empty.
+        is_single: whether the key is a single cell rather than a tuple.
         values: the columns that the aggregates need.
     """
 
@@ -64,12 +65,12 @@ class FigureFields(NamedTuple):
 
 
 class WantedCells(NamedTuple):
-    """The cells that a task needs of each row.
+    """The cells that a task needs from each row.
 
     Attributes:
-        function: says which they are.
-        scans: whether plain rows can come as :class:`ScannedRows`. This does not change which
-            rows are bad.
+        function: the object that lists the cells.
+        scans: whether simple rows can be returned as :class:`ScannedRows`. This does not affect
+            which rows are bad records.
     """
 
     function: Fields | FigureFields
@@ -77,28 +78,32 @@ class WantedCells(NamedTuple):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The different names of the cells; () if one is given by its number."""
+        """The distinct column names, or () if any column is specified by number."""
         fields = self.function.all
         return tuple(dict.fromkeys(fields)) if all(type(name) is str for name in fields) else ()
 
     @property
     def sole_names(self) -> tuple[str, ...]:
-        """The names, if the other columns of Parquet and Arrow are left out without a check. For an
-        ``aggregate``, a value in any column can make a row bad, as for other steps."""
+        """The columns to keep if other Parquet and Arrow columns can be dropped without validation.
+
+        This is empty for an ``aggregate``, where a value in any column can make a row a bad record,
+        as it can in other steps.
+        """
         return () if isinstance(self.function, FigureFields) else self.names
 
     @property
     def roles(self) -> tuple[int, int]:
-        """For a scanner: how many cells make the key, and which numbers the value can be."""
+        """Scanner arguments: the number of key cells, and the code for the value's number
+        syntax."""
         function = self.function
         return len(function.fields), NUMBERS[function.decimal] if function.is_number else 0
 
 
 class ScannedRows(Sequence[Any]):
-    """Neighbouring rows of which only some cells were read: those from ``start`` up to ``end``.
+    """Consecutive rows, from ``start`` to ``end``, of which only some cells were read.
 
-    They count as records, but are grouped all at once. So iterating gives none to a map function,
-    and an index gives a placeholder for messages.
+    The rows count as records, but are grouped in bulk. Iteration therefore yields nothing to a map
+    function, and indexing returns a placeholder for use in messages.
     """
 
     def __init__(self, cells: CompiledCells, start: int = 0, end: int | None = None) -> None:
@@ -117,9 +122,10 @@ class ScannedRows(Sequence[Any]):
         return ScannedRows(self.cells, rows.start, rows.stop) if isinstance(rows, range) else "…"
 
 
-@lru_cache(maxsize=4096)  # days and quantities repeat
+# The cache helps because dates and quantities repeat often.
+@lru_cache(maxsize=4096)
 def decode_cell(kind: int, code: int) -> Any:
-    """Return the date, time or Decimal that an int stands for."""
+    """Return the date, datetime or Decimal that a scanner has encoded as an integer."""
     if kind in TIME_UNITS:
         time = EPOCH + code * TIME_UNITS[kind]
         return time.date() if kind == DATE else time

@@ -1,7 +1,7 @@
-"""Scans lines with fields, CSV and JSON lines for the wanted cells.
+"""Scans delimited lines, CSV and JSON Lines for the requested cells.
 
-A scanner stops at a row that is not plain. The ordinary reader gets that row, and then the scanner
-goes on. While such rows are frequent, the ordinary reader gets more and more text at a time.
+A scanner stops at any irregular row. The regular reader parses that row, and then the scanner
+resumes. While irregular rows are frequent, the regular reader receives increasingly large chunks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from map_reduce.util.native import compiled, count_line_ends
 from map_reduce.util.native_columns import Scanned
 
 UNUSUAL_BYTES_MAX = 1 << 20
-"""The most text that the ordinary reader gets at a time, unless a row is longer."""
+"""Maximum number of bytes to pass to the regular reader at a time, unless a row is longer."""
 
 
 def _end_of_line(data: bytes, start: int, size: int) -> int:
@@ -33,12 +33,13 @@ def _end_of_line(data: bytes, start: int, size: int) -> int:
 
 
 class TextScanner(NamedTuple):
-    """The ways to read one text.
+    """The fast scanner and the fallback reader for one text stream.
 
     Attributes:
-        scan: takes the plain rows in some bytes, from a position on.
-        read: the ordinary reader, for pieces and the number of their first line.
-        find_end: returns the end of a row that is more than a number of bytes after a position.
+        scan: parses the simple rows in a chunk, starting at an offset.
+        read: the regular reader, which takes chunks and the number of their first line.
+        find_end: returns the end of a row that lies more than a given number of bytes past an
+            offset.
     """
 
     scan: Callable[[bytes, int], Scanned]
@@ -47,7 +48,7 @@ class TextScanner(NamedTuple):
 
 
 def choose_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
-    """Return the scanner for a text, or None if there is none for its format or these fields."""
+    """Return a scanner for a text stream, or None if its format or the fields are unsupported."""
     if not (wanted.scans and lines.is_plain):
         return None
     rows = lines.format.rows
@@ -71,12 +72,12 @@ def choose_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
 
 
 def _encode(text: str) -> bytes:
-    """Return the UTF-8 of a text. With half a character, it equals no part of a valid text."""
+    """Encode a string as UTF-8. Lone surrogates are allowed, and never match valid input."""
     return text.encode("utf-8", "surrogatepass")
 
 
 def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
-    """Return the fields as indexes of a list; () if one is given by its name."""
+    """Return the fields as list indexes, or () if any field is specified by name."""
     fields: tuple[Any, ...] = wanted.function.all
     if not all(type(field) is int for field in fields):
         return ()
@@ -84,7 +85,8 @@ def _find_positions(wanted: WantedCells) -> tuple[int, ...]:
 
 
 def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None:
-    from map_reduce.readers.csv.quotes import QuotedFields  # both late: few jobs read CSV
+    # Imported lazily, because few jobs read CSV.
+    from map_reduce.readers.csv.quotes import QuotedFields
     from map_reduce.readers.csv.rows import CsvReader
 
     assert compiled is not None
@@ -126,8 +128,10 @@ def _choose_csv_scanner(lines: Lines, wanted: WantedCells) -> TextScanner | None
 def _encode_types(
     rows: Rows, types: Mapping[str, ColumnType], wanted: WantedCells, last: int
 ) -> bytes | None:
-    """Return the types of the columns as the scanner takes them, or None if it does not know their
-    rules. ``last`` is the position of the last wanted cell."""
+    """Encode the column types for the C scanner. Return None if it does not support them.
+
+    ``last`` is the position of the last requested cell.
+    """
     if not (types and rows.cells):
         return b""
     if rows.cells.missing or any(one.function or one.form == "zoned" for one in types.values()):
@@ -136,7 +140,8 @@ def _encode_types(
     if number is not None and number.type not in ("int", "float", "str"):
         return None
 
-    from map_reduce.readers.csv.cell_types import encode_type  # late: many jobs have no types
+    # Imported lazily, because many jobs do not specify types.
+    from map_reduce.readers.csv.cell_types import encode_type
 
     codes = (encode_type(types[name]) if name in types else "  " for name in rows.columns)
     return "".join(codes).encode()
@@ -145,7 +150,8 @@ def _encode_types(
 def scan_text(
     scanner: TextScanner, lines: Lines, pieces: Iterable[PieceAt], number: int
 ) -> Iterator[ColumnRecords]:
-    """Yield the records of a text whose first line has this number. Raises as its reader does."""
+    """Yield records, numbering lines from ``number``. Raises the same errors as the regular
+    reader."""
     before = unusual_bytes = 0
     for data, bytes_in in get_record_kind(lines.format).whole(lines, pieces):
         start = 0

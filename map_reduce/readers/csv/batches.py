@@ -1,7 +1,7 @@
-"""Divides CSV into small batches, and parses the plain rows with the compiled part.
+"""Divides CSV text into small batches, and parses simple rows with the C extension.
 
-The compiled parser (``native/csv_parser.h``) stops before any unusual row. Some lines from there on
-go to ``rows.py``, which has all rules and messages; then the compiled parser goes on.
+The C parser (``native/csv_parser.h``) stops before any irregular row. The next few lines go to
+``rows.py``, which implements all rules and error messages, and then the C parser resumes.
 """
 
 from __future__ import annotations
@@ -15,21 +15,24 @@ from map_reduce.readers.text.lines import Lines, PieceAt
 from map_reduce.util.native import CompiledCsvParser, compiled, count_line_ends
 
 BATCH_LINES = 1 << 9
-"""Batches are small, so that their rows stay in a processor's cache until they are mapped: a row
-needs many times the memory of its line."""
+"""Maximum number of lines per batch.
+
+A row needs many times the memory of its line, so batches must be small for their rows to stay in
+the CPU cache until they are mapped.
+"""
 
 UNUSUAL_BYTES_MIN = 1 << 8
-"""How much text Python reads from an unusual row on. It grows while such rows are frequent."""
+"""Initial number of bytes that Python parses at an irregular row. Grows if such rows recur."""
 
 PLAIN_ROWS_MIN = 1 << 6
-"""With fewer plain rows between two unusual ones, changing between the parsers does not pay."""
+"""Minimum number of simple rows between two irregular rows for the C parser to be worthwhile."""
 
 _ASCII_EXTENSIONS = ("utf-8", "ascii", "iso8859-", "cp125")
-"""The beginnings of the names of common encodings in which an ASCII byte has no other meaning."""
+"""Name prefixes of common encodings in which an ASCII byte always stands for that character."""
 
 
 class CsvBatch(NamedTuple):
-    """Neighbouring lines, as finished rows or as text."""
+    """Consecutive CSV lines, either parsed into rows or still as strings."""
 
     numbers: range
     items: list[Any]
@@ -44,13 +47,13 @@ def read_csv_batches(
     parser: CompiledCsvParser | None,
     is_in_row: Callable[[], bool],
 ) -> Iterator[CsvBatch]:
-    """Yield all lines of a text, of which the first has this number.
+    """Yield all lines of a CSV stream in batches, numbered from ``number``.
 
     Args:
-        is_in_row: whether the next line can belong to a row that began in an earlier batch.
+        is_in_row: returns whether the next line might continue a row from an earlier batch.
 
     Raises:
-        InputEncodingError: some bytes are not text in the encoding.
+        InputEncodingError: some bytes are invalid in the encoding.
     """
     before = 0
     for data, bytes_in in lines.whole(pieces):
@@ -72,11 +75,11 @@ def create_parser(
     headers: Iterable[list[str]],
     skipped: Collection[str] = (),
 ) -> CompiledCsvParser | None:
-    """Return the compiled parser for a text, or None if there is none for its format.
+    """Return the C parser for a CSV stream, or None if it is unavailable for this format.
 
     Args:
-        headers: rows that are not records.
-        skipped: columns that the rows do not get.
+        headers: header rows, which are not records.
+        skipped: columns to omit from the rows.
     """
     rows = lines.format.rows
     encoding = lines.ends.encoding
@@ -99,12 +102,15 @@ def create_parser(
 def _divide(
     lines: Lines, data: bytes, parser: CompiledCsvParser | None, is_in_row: Callable[[], bool]
 ) -> Iterator[tuple[list[Any], int, bool]]:
-    """Yield the rows or texts of complete lines, each list with its end in ``data``, and with
-    whether it is parsed."""
+    """Divide complete lines into runs of parsed rows and runs of unparsed strings.
+
+    Yields each run with its end offset in ``data`` and whether it is parsed.
+    """
     if parser is None or find_contradiction(data, lines.format):
         yield _without_marks(lines.decoded(data)), len(data), False
         return
-    texts: list[Any] = []  # all lines, if there is an unusual one
+    # All lines of the chunk, decoded only when the first irregular row is found.
+    texts: list[Any] = []
     start = line = 0
     unusual_bytes = UNUSUAL_BYTES_MIN
     while start < len(data):
@@ -124,10 +130,11 @@ def _divide(
 
 
 def _without_marks(lines: list[Any]) -> list[Any]:
-    """Remove byte-order marks from the beginnings of lines: joined files have some."""
+    """Strip byte-order marks from the start of each line. Concatenated files contain them."""
     try:
         is_marked = BYTE_ORDER_MARK in "".join(lines)
-    except TypeError:  # some are Undecodable
+    except TypeError:
+        # Some of the lines are Undecodable objects rather than strings.
         is_marked = True
     if not is_marked:
         return lines

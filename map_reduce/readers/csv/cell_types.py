@@ -1,12 +1,12 @@
-"""Reads the texts of one column of CSV as values of its type.
+"""Converts the strings in a CSV column to values of the column's type.
 
-Each type has one function for a cell, which has all rules. A column whose cells are all plain takes
-a shorter way to the same values, and each different date is made once.
+Each type has one parsing function, which implements all of its rules. If all cells of a column are
+simple, a fast path produces the same values. Each distinct date is parsed only once.
 
-An *inferred* type is stricter than one that the user has named. It takes only the cells from which
-it could have been inferred, so a late ``007`` does not become 7.
+An *inferred* type is stricter than a type that the user specified. It accepts only cells from which
+it could have been inferred, so a ``007`` late in the file does not become 7.
 
-The forms of dates are spelled out here, because ``fromisoformat`` differs between Python versions.
+Date formats are matched explicitly, because ``fromisoformat`` differs between Python versions.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from map_reduce.util.written_numbers import (
 )
 
 ZONED = "zoned"
-"""The form of inferred timestamps that have a time zone."""
+"""The ``ColumnType.form`` of inferred timestamps that have a time zone."""
 
 KNOWN_TEXTS_MAX = 1 << 13
-"""How many different cells of a column keep their values for later batches."""
+"""Number of distinct cell values per column above which the conversion cache is cleared."""
 
 _EXACT = Context(prec=MAX_PREC, traps=[InvalidOperation])
-"""It never rounds. The user's own context could also turn errors into NaN."""
+"""A decimal context that never rounds. The user's context might also turn errors into NaN."""
 
 _PLAIN_NUMBERS: dict[str, Callable[[str], Any]] = {
     "int": int,
@@ -60,11 +60,14 @@ _CLOCK = r"[T ](?:[01]\d|2[0-3]):\d\d:\d\d"
 _PLAIN_DATETIMES = re.compile(rf"(?:\d{{4}}-\d\d-\d\d{_CLOCK}(?:\.\d{{6}})?\n)*", re.ASCII)
 
 _UNUSUAL_NUMBER = re.compile(r"\n-?(?:0\d|\d{16})")
-"""The beginning of a line with what may be a code or an id."""
+"""Matches a line that might be a code or ID: it has a leading zero, or at least 16 digits."""
 
 
 class Misfit(NamedTuple):
-    """Replaces a cell that does not fit its type. ``reason`` continues a sentence about it."""
+    """Marker for a cell that does not match its column's type.
+
+    ``reason`` is a clause that completes the error message about the cell.
+    """
 
     reason: str
 
@@ -73,8 +76,8 @@ class CellReader:
     """Converts the cells of one column.
 
     Args:
-        missing: the user's further texts for a missing value.
-        function: the user's function, if the column has one instead of a type.
+        missing: additional strings that the user has declared as missing values.
+        function: the user's converter, if the column has one instead of a type.
     """
 
     def __init__(
@@ -92,14 +95,16 @@ class CellReader:
         self._known: dict[str, Any] = {}
 
     def read(self, texts: list[str]) -> tuple[Sequence[Any], bool]:
-        """Return the values of some cells, and whether a :class:`Misfit` can be among them."""
-        if self._function is not None:  # each row gets an object of its own
+        """Return the converted cells, and whether they might include a :class:`Misfit`."""
+        # Converter results are not cached, so that each row gets its own object.
+        if self._function is not None:
             return [self._call(self._function, text) for text in texts], True
         if self._column.type == "str":
             if not self._missing and "" not in texts:
                 return texts, False
             return [None if self._is_absent(text) else text for text in texts], False
-        with suppress(ValueError, ArithmeticError):  # the rules below say what is wrong
+        # If the fast path fails, the full rules below report the problem.
+        with suppress(ValueError, ArithmeticError):
             if (values := self._read_plain(texts)) is not None:
                 return values, False
         known = self._known
@@ -117,7 +122,7 @@ class CellReader:
         return values, has_misfits
 
     def read_cell(self, text: str) -> Any:
-        """Return the value of a cell whose type is not ``str``; None or a :class:`Misfit`."""
+        """Convert one cell of a non-``str`` column. Return its value, None or a :class:`Misfit`."""
         text = text.strip()
         kind = self._column.type
         form = self._column.form
@@ -130,13 +135,14 @@ class CellReader:
         except DecimalMarkError as error:
             return Misfit(f"{error} in Csv(…)")
         except (ValueError, ArithmeticError):
-            pass  # the message below is the same for all reasons
+            # The message below is the same whatever the cause.
+            pass
         if self._is_inferred:
             return Misfit(f"which does not fit the inferred type {kind}")
         return Misfit(f"which is not {description}")
 
     def _is_absent(self, text: str) -> bool:
-        """Whether a cell is missing in a column in which ``NA`` can be a word."""
+        """Return whether a cell is missing, in a column where ``NA`` can be a real value."""
         return not text or text.strip() in self._missing
 
     def _call(self, function: Callable[[str], Any], text: str) -> Any:
@@ -159,13 +165,13 @@ class CellReader:
         return compiled.read_cells(texts, *encode_type(self._column))
 
     def _read_plain(self, texts: list[str]) -> list[Any] | None:
-        """Return the values if all cells are plain numbers or timestamps; otherwise None."""
+        """Return the values if all cells are simple numbers or timestamps; otherwise None."""
         kind = self._column.type
         form = self._column.form
         if kind in ("date", "bool") or (self._missing and not self._missing.isdisjoint(texts)):
             return None
-        # Among missing values, equal timestamps share one object. That affects their pickles, and
-        # so the cache keys of later stages.
+        # In a batch with missing values, equal timestamps share one object. That affects their
+        # pickles, and therefore the cache keys of later stages.
         if (values := self._read_compiled(texts)) and (kind != "datetime" or all(values)):
             return values
         joined = "\n".join(("", *texts, ""))
@@ -190,13 +196,13 @@ class CellReader:
 
 
 def encode_type(column: ColumnType) -> str:
-    """Return the letter of a column's type and its decimal mark, for ``native/typed_cells.h``."""
+    """Encode a column's type letter and decimal mark for ``native/typed_cells.h``."""
     letter = "t" if column.type == "datetime" else column.type[0]
     return letter + (" " if column.form == EITHER else column.form or ".")
 
 
 def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str]) -> ColumnType:
-    """Return the narrowest type that all these cells evidently have. Without values, it is str."""
+    """Return the narrowest type that all cells unambiguously have, or str if all are missing."""
     absent = NULL_TEXTS.union(missing)
     cells = [text for text in texts if text.strip() not in absent]
     forms = (("int", mark), ("float", mark), ("date", ""), ("datetime", ""), ("datetime", ZONED))
@@ -209,12 +215,12 @@ def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str
 
 
 def format_types(columns: Iterable[ColumnType]) -> str:
-    """Return the argument of ``Csv`` that names these types."""
+    """Format the ``types=`` argument of ``Csv`` that specifies these column types."""
     return f"types={{{', '.join(f'{column.name!r}: {column.type}' for column in columns)}}}"
 
 
 def format_override(name: str, kind: str) -> str:
-    """Return the argument of ``Csv`` that names one type, and infers the others."""
+    """Format a ``types=`` argument that specifies one column's type and infers the others."""
     return f"types={{{name!r}: {kind}, '*': 'infer'}}"
 
 
@@ -225,7 +231,10 @@ def _name_function(function: Any) -> str:
 
 
 def _number_pattern(mark: str, *, is_whole: bool) -> str:
-    """A number without a plus, a leading zero, a unit, or more digits than a float can hold."""
+    """Return a regular expression for numbers whose type can be inferred safely.
+
+    It rejects plus signs, leading zeros, units, and more digits than a float can hold.
+    """
     groups = {".": r"|[1-9]\d{0,2}(?:,\d{3}){1,4}", ",": r"|[1-9]\d{0,2}(?:\.\d{3}){1,4}"}
     whole = rf"(?:0|[1-9]\d{{0,14}}{groups.get(mark, '')})"
     if is_whole:
@@ -243,7 +252,7 @@ _EVIDENT_NUMBERS = {
 
 
 def _is_evident(text: str, kind: str, form: str) -> bool:
-    """Whether a text can mean nothing but a value of this type, and loses nothing as one."""
+    """Return whether a string is unambiguously of this type, and converts to it without loss."""
     if kind == "bool":
         return text.lower() in ("true", "false")
     if kind == "date":
@@ -257,7 +266,8 @@ def _is_evident(text: str, kind: str, form: str) -> bool:
 
 
 def _to_decimal(text: str) -> Decimal:
-    parse_plain_number(text)  # it decides what a number is
+    # This call only validates the syntax, and raises if the string is not a number.
+    parse_plain_number(text)
     return Decimal(text, _EXACT)
 
 
@@ -274,7 +284,8 @@ def _parse_int(text: str, mark: str) -> int:
 
 def _parse_float(text: str, mark: str) -> float:
     number = parse_number(text, mark)
-    return float(number) if number else float(_parse_decimal(text, mark))  # it can be -0
+    # Zero is parsed again as a Decimal, which preserves the sign of -0.
+    return float(number) if number else float(_parse_decimal(text, mark))
 
 
 def _parse_bool(text: str, form: str) -> bool:
@@ -312,4 +323,7 @@ _TYPES: dict[str, tuple[Callable[[str, str], Any], str]] = {
     "date": (_parse_date, f"a date such as 2026-12-31{_OTHER_FORMS}"),
     "datetime": (_parse_datetime, f"a timestamp such as 2026-12-31 23:59:00{_OTHER_FORMS}"),
 }
-"""For each type, its function of a cell and the column's form, and what a cell has to be."""
+"""Maps each type name to its parser and to a description of valid cells for error messages.
+
+A parser takes the cell and the column's ``form``.
+"""

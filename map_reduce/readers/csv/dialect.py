@@ -1,4 +1,4 @@
-"""Sets up Python's ``csv`` module in the same way for all code that parses CSV."""
+"""Configures Python's ``csv`` module consistently for all code that parses CSV."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ NO_QUOTES_ADVICE = "If quotes are text in this file, pass Csv(…, quotes=False)
 
 
 END_SENTINEL = "\x1eend"
-"""Added after the last line, so that csv shows whether a row has ended there."""
+"""A line appended to the input, which reveals whether the last real line completed a row."""
 
 
 @contextmanager
 def long_fields() -> Iterator[None]:
-    """Allow fields of any length. The user's own setting is restored for user code."""
+    """Temporarily lift the ``csv`` module's field size limit, then restore the user's setting."""
     before = csv.field_size_limit(FIELD_CHARACTERS_MAX)
     try:
         yield
@@ -34,10 +34,11 @@ def long_fields() -> Iterator[None]:
 def csv_reader(
     lines: Iterable[str], separator: str, *, quoted: bool = True, strict: bool = False
 ) -> Any:
-    """Return a reader of the csv module.
+    """Return a ``csv.reader`` for the given dialect.
 
     Args:
-        separator: one character, and a space if spaces after it do not belong to the column.
+        separator: the delimiter character, followed by a space if spaces after it should be
+            skipped.
     """
     return csv.reader(
         lines,

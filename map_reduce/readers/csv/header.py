@@ -1,4 +1,4 @@
-"""Reads the names of the columns of a CSV file from its header."""
+"""Reads the column names from the header of a CSV file."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from map_reduce.readers.unique_names import name_columns, name_given_columns
 from map_reduce.util.user_warnings import warn
 
 DOUBTFUL_TITLE = "title or names"
-"""The subject of the warning that two rows can name the columns."""
+"""Subject of the warning that either of two rows could be the header."""
 
 DOUBTFUL_PREAMBLE = "preamble or names"
-"""Its subject if the skipped lines look like a table themselves."""
+"""Subject of the ambiguous-header warning if the skipped lines look like a table themselves."""
 
 HEADER_LINES_MAX = 100
 
@@ -51,7 +51,7 @@ _UNUSUAL_SEPARATORS = "^:~¦§\x01\x1f"
 
 
 _EMPTY_ROW = f" \r\n{SEPARATORS}"
-"""The characters of an empty row. Spreadsheets write rows that contain only separators."""
+"""Characters that can occur in an empty row. Spreadsheets write rows of only separators."""
 
 
 _QUOTED = re.compile(r'"[^"]*"')
@@ -68,18 +68,20 @@ _OTHER_FORMATS = {
 
 
 _OTHER_FORMAT = re.compile("|".join(map(re.escape, _OTHER_FORMATS)), re.IGNORECASE)
-"""The beginnings of files that are sometimes taken for CSV. With one line, they would seem to be a
-table without rows."""
+"""Matches the start of files that are sometimes mistaken for CSV.
+
+If such a file had only one line, it would otherwise look like a table without rows.
+"""
 
 
 def detect_header(
     first: bytes, format: TextFormat, start: int, path: str
 ) -> tuple[TextFormat, int, int]:
-    """Return the format with the columns of the first row, and the byte and line after that row.
+    """Return the format with the header's columns, and the byte offset and line after the header.
 
     Raises:
         InputEncodingError: CSV cannot be read in this encoding.
-        InputUnreadableError: the columns cannot be separated, or have no names.
+        InputUnreadableError: the separator or the column names cannot be determined.
     """
     rows = format.rows
     ends = line_ends(format)
@@ -107,7 +109,7 @@ def detect_header(
             yield from (f"{text}\n" for text in lines.decoded(line))
 
     def sample_lines() -> list[str]:
-        """Return some lines, from the one that was read last on."""
+        """Return a sample of lines, starting with the most recently read line."""
         return [
             decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
             for data, _ in islice(pieces_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
@@ -116,7 +118,8 @@ def detect_header(
     remaining = texts()
     line = next(islice(remaining, rows.skip, None), "")
     separator = rows.separator
-    if line.startswith("sep=") and len(line.strip("\r\n")) == len("sep=;"):  # as written by Excel
+    # Excel can declare the separator in a line such as "sep=;".
+    if line.startswith("sep=") and len(line.strip("\r\n")) == len("sep=;"):
         separator = separator or line[4]
         line = next(remaining, "")
     while line and not line.strip(_EMPTY_ROW):
@@ -162,7 +165,8 @@ def detect_header(
             )
     else:
         columns = name_given_columns(rows.columns)
-        line_sizes.pop()  # the first row, which was only inspected
+        # The first row was only inspected. It is data, so it must not be skipped.
+        line_sizes.pop()
     size_bytes = sum(line_sizes)
     lines = len(line_sizes)
     if len(columns) == 1 and rows.named and not (rows.columns or rows.separator):
@@ -181,7 +185,10 @@ def detect_header(
 
 
 def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -> None:
-    """Warn if two rows can name the columns. ``sample`` begins with line ``first`` of the file."""
+    """Warn if either of two rows could be the header.
+
+    ``first`` is the line number at which ``sample`` starts in the file.
+    """
     if title.other_lines is None:
         return
     used, other = (
@@ -198,15 +205,17 @@ def _warn_of_doubt(title: Title, sample: Sequence[str], path: str, first: int) -
 
 
 def _is_findable_as_byte(sign: str, format: TextFormat) -> bool:
-    """Whether this ASCII character can be found in the text's bytes."""
+    """Return whether a byte search reliably finds the ASCII character ``sign`` in this encoding."""
     return len(line_ends(format).mark) == 1 and has_unambiguous_line_end(
         msgspec.structs.replace(format, line_end=sign)
     )
 
 
 def _with_row_end(text: bytes, format: TextFormat) -> TextFormat:
-    """Detect rows that end with ``\\r``, although lines within a cell end with ``\\n``: so Excel
-    saves "CSV (Macintosh)"."""
+    r"""Switch the format to ``\r`` line endings if ``\n`` occurs only inside quoted cells.
+
+    Excel writes such files when it saves as "CSV (Macintosh)".
+    """
     line = text[: line_ends(format).first(text)].decode(format.encoding, "replace")
     if format.line_end != "\n" or "\r" not in line[:-2] or not format.rows.quoted:
         return format
@@ -219,11 +228,12 @@ def _with_row_end(text: bytes, format: TextFormat) -> TextFormat:
 def _check_no_title(
     name: str, below: Iterator[tuple[int, str]], separator: str, where: str
 ) -> None:
-    """Check that a row with one cell is no title: the rows ``below`` have one, too, and no unusual
-    sign separates columns in all of them.
+    """Check that a single-cell header really belongs to a single-column table.
+
+    The rows ``below`` must have one cell too, and no uncommon separator may divide all of them.
 
     Raises:
-        InputUnreadableError: it is a title, or there is such a sign.
+        InputUnreadableError: the header appears to be a title, or there is such a separator.
     """
     lines = [
         (number, _QUOTED.sub("", line))
@@ -232,10 +242,12 @@ def _check_no_title(
     ]
     for sign in SEPARATORS:
         rows = [(number, line.count(sign)) for number, line in lines]
-        while rows and not rows[0][1]:  # more lines of the title
+        # Skip any further lines of the title.
+        while rows and not rows[0][1]:
             del rows[0]
         alike = [signs for _, signs in rows if signs == rows[0][1]]
-        if len(alike) > 1 and len(alike) >= len(rows) - 1:  # the last can be a remark
+        # One line is allowed to differ, because the last line can be a footnote.
+        if len(alike) > 1 and len(alike) >= len(rows) - 1:
             number, signs = rows[0]
             raise InputUnreadableError(
                 f"{where} names one column, {shortened(name)!r}, but the rows below have "
@@ -254,7 +266,7 @@ def _check_no_title(
 
 
 def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str) -> tuple[str, ...]:
-    """Return the cells of the first row, and take no more lines than it has."""
+    """Return the cells of the first row, consuming only the lines of that row."""
     reader = csv_reader(chain(lines, (END_SENTINEL,)), separator, quoted=quoted)
     try:
         cells: list[str] = next(reader)
@@ -273,10 +285,10 @@ def _read_header(lines: Iterable[str], separator: str, quoted: bool, where: str)
 
 
 def _column_names(header: Sequence[str], below: Iterable[list[str]], where: str) -> tuple[str, ...]:
-    """Return the names of the columns, of which ``below`` has the first rows.
+    """Return the column names for a header row. ``below`` contains the first data rows.
 
-    If the names differ, they stay, even an empty one. They lose the spaces around them, unless only
-    these distinguish two names.
+    Distinct names are kept, even an empty one. Surrounding spaces are stripped, unless they are the
+    only difference between two names.
     """
     written = list(header)
     while written and not written[-1]:
@@ -296,13 +308,15 @@ def _column_names(header: Sequence[str], below: Iterable[list[str]], where: str)
 
 
 def _count_columns(named: int, cells: int, below: Iterable[list[str]]) -> int:
-    """Return the number of columns, if the header has ``cells`` and its last name is at ``named``.
+    """Return the number of columns for a header with ``cells`` cells, named up to ``named``.
 
-    The columns after that name count as far as the rows fill them. If that is half of all columns,
-    the header can be a title, so these rows remain bad records, whose error says what to do.
+    Trailing unnamed columns count as far as the data rows fill them. If they make up at least half
+    of all columns, the header might be a title. They are then not counted, so that the rows become
+    bad records whose error message explains what to do.
     """
     width = named
-    with long_fields(), suppress(csv.Error):  # the job reports the damaged row
+    # A malformed row is reported later, when the job reads it.
+    with long_fields(), suppress(csv.Error):
         for row in below if cells > named else ():
             if len(row) == cells:
                 width = max([width, *(at + 1 for at in range(width, cells) if row[at])])

@@ -1,6 +1,6 @@
 """Finds the quoted fields of CSV without parsing its rows.
 
-For Python's ``csv`` module, a run of neighbouring quotes has one of three effects:
+For Python's ``csv`` module, a run of consecutive quotes has one of three effects:
 
 =============================================  ===================================================
 an even number of quotes                       none
@@ -8,8 +8,9 @@ an odd number at the beginning of a field      opens a quoted field, or closes t
 an odd number elsewhere, as in ``32"``         closes the open field; if there is none, it is text
 =============================================  ===================================================
 
-After a run of the last kind no field is open, whatever came before. So the text before a cut is
-searched backwards, only as far as the nearest such run. In most files that is in the previous line.
+After a run of the last kind, no field is open, regardless of the preceding text. The text before a
+split boundary is therefore searched backwards, and only up to the nearest such run. In most files,
+that run is in the previous line.
 """
 
 from __future__ import annotations
@@ -23,11 +24,14 @@ from map_reduce.readers.text.line_endings import line_ends, lines_backwards, quo
 from map_reduce.readers.text.lines import PieceAt, decode_leniently
 
 SHORT_ROWS_MIN = 5
-"""Lines with too few cells are weak evidence of rows, so a cell needs at least this many."""
+"""Minimum number of lines that a cell needs for short lines to count as swallowed rows.
+
+Lines with too few cells are only weak evidence.
+"""
 
 
 class QuotedFields:
-    """The quoted fields of a text whose separator is known."""
+    """Tracks quoted fields in CSV text whose separator is known."""
 
     def __init__(self, format: TextFormat) -> None:
         self._format = format
@@ -36,32 +40,32 @@ class QuotedFields:
         separator = format.rows.separator or ","
         spaces = " *" if len(separator) > 1 else ""
         line_start = rf"\ufeff*(?:{re.escape(format.line_end)}|\Z)"
-        # The pattern is for reversed text, so it looks ahead at the characters before a quote.
+        # The pattern runs on reversed text, so its lookahead sees the characters before a quote.
         pattern = f'"(?!{spaces}(?:{re.escape(separator[0])}|{line_start}))'
         self._find_inner_quote = re.compile(pattern).search
 
     def is_open_after(self, blocks: Iterable[bytes], was_open: bool = False) -> bool:
-        """Return whether a quoted field is open at the end of a text.
+        """Return whether the text ends inside a quoted field.
 
         Args:
-            blocks: the text in blocks of whole lines, the last one first.
-            was_open: whether a field is open at the beginning of the text.
+            blocks: the text as blocks of whole lines, in reverse order.
+            was_open: whether the text starts inside a quoted field.
         """
         return self.ends_open(blocks)[was_open]
 
     def is_open_after_text(self, blocks: Iterable[str], was_open: bool = False) -> bool:
-        """Do the same as :meth:`is_open_after` for decoded text."""
+        """Like :meth:`is_open_after`, but for decoded strings."""
         return self._text_ends_open(blocks)[was_open]
 
     def ends_open(self, blocks: Iterable[bytes]) -> tuple[bool, bool]:
-        """Return :meth:`is_open_after` for a text that begins outside a field, and inside one."""
+        """Return :meth:`is_open_after` for both cases: starting outside a field, and inside one."""
         texts = (decode_leniently(data, self._format) for data in blocks if self._quote in data)
         return self._text_ends_open(texts)
 
     def _text_ends_open(self, blocks: Iterable[str]) -> tuple[bool, bool]:
         switches = 0
         for text in blocks:
-            # Of each odd run this leaves the first quote, and of each even run none.
+            # Removing pairs leaves the first quote of each odd run, and nothing of an even run.
             backwards = text[::-1].replace('""', "\0")
             if inner := self._find_inner_quote(backwards):
                 is_open = (switches + backwards.count('"', 0, inner.start())) % 2 == 1
@@ -70,8 +74,10 @@ class QuotedFields:
         return switches % 2 == 1, switches % 2 == 0
 
     def last_row_end(self, data: bytes, was_open: bool) -> tuple[int, bool]:
-        """Return the end of the last complete row in ``data``, or 0 if there is none, and whether
-        a field is open after its last complete line."""
+        """Return the end offset of the last complete row in ``data``, or 0 if there is none.
+
+        Also returns whether a quoted field is open after the last complete line.
+        """
 
         def blocks_before(end: int) -> Iterator[bytes]:
             return lines_backwards(lambda start, stop: data[start:stop], 0, end, self._ends)
@@ -82,7 +88,8 @@ class QuotedFields:
         for block in blocks_before(end):
             end -= len(block)
             if self._quote not in block:
-                continue  # the field that is open at its end is open in all of it
+                # Without quotes, the whole block lies inside the open field.
+                continue
             is_open = self.is_open_after(blocks_before(end), was_open)
             position = end
             row_end = 0 if is_open else end
@@ -99,9 +106,9 @@ class QuotedFields:
 def with_doubled_quotes(
     pieces: Iterable[PieceAt], format: TextFormat, separators: Iterable[str]
 ) -> Iterator[PieceAt]:
-    """Yield the same whole lines as the csv module reads them: with ``""`` for an escaped quote.
+    """Rewrite escaped quotes as ``""``, which the csv module expects, in chunks of whole lines.
 
-    Only quoted fields are changed; in others, Spark writes backslashes as they are.
+    Only quoted fields are changed, because Spark does not escape backslashes in unquoted fields.
     """
     escape = re.escape(format.rows.escape)
     starts = ["(?<![^\r\n])(?:\xef\xbb\xbf)*"]
@@ -128,19 +135,20 @@ def with_doubled_quotes(
 
 
 def swallows_rows(row: Sequence[str], separator: str, columns: int) -> bool:
-    """Return whether a cell of this row seems to consist of the rows between two stray quotes.
+    """Return whether a cell seems to contain whole rows that lie between two stray quotes.
 
-    It does if most of its lines would be rows of the table with quotes as text. A correctly quoted
-    cell can look the same, so the answer is only a suspicion.
+    That is the case if most of the cell's lines would be valid rows if quotes were ordinary
+    characters. A correctly quoted cell can look the same, so this is only a heuristic.
 
     Args:
-        columns: the number of columns of the table; 0 if that is unknown.
+        columns: the number of columns in the table, or 0 if unknown.
     """
     delimiter = separator[0]
     for index, cell in enumerate(row):
         if "\n" not in cell:
             continue
-        if columns == 1:  # every line is a complete row, so only an inch mark is a hint
+        # With one column, every line is a valid row, so the only evidence is an inch mark.
+        if columns == 1:
             return cell[-1].isdigit()
         if not has_separators(cell, separator):
             continue
@@ -158,8 +166,11 @@ def swallows_rows(row: Sequence[str], separator: str, columns: int) -> bool:
 
 
 def has_separators(text: str, separator: str) -> bool:
-    """Return whether the text has separators. A comma or semicolon before a space or a line end, as
-    in an address, is taken for punctuation."""
+    """Return whether a string contains separators.
+
+    A comma or semicolon before a space or line ending, as in a postal address, counts as
+    punctuation.
+    """
     if separator not in (",", ";"):
         return separator[0] in text
     return text.count(separator) > text.count(f"{separator} ") + text.count(f"{separator}\n")

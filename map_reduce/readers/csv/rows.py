@@ -1,8 +1,8 @@
-"""Reads rows of CSV with Python's ``csv`` module, numbered by the lines in which they begin.
+"""Reads CSV rows with Python's ``csv`` module, and numbers each row by its first line.
 
-A row can continue over several lines if a quoted field contains line ends. So text is cut only at
-line ends where no such field is open (``quotes.py``), and the rows of the parts are those of
-the whole file. If there is a compiled part, it parses the plain rows (``batches.py``).
+A row spans several lines if a quoted field contains line breaks. Files are therefore split only at
+line endings outside quoted fields (``quotes.py``), so that the splits yield the same rows as the
+whole file. If the C extension is available, it parses the simple rows (``batches.py``).
 
 This module is imported only if there is CSV to read.
 """
@@ -57,7 +57,7 @@ COLUMNS_IN_CODE_MAX = 200
 
 
 _END_OF_DOS = "\x1a"
-"""What Windows' copy command writes at the end of joined files."""
+"""The end-of-file character that Windows' ``copy`` command appends to concatenated files."""
 
 
 _ESCAPED_QUOTE = csv.Error("quotes follow a backslash; pass Csv(…, escape='\\\\') or --escape '\\'")
@@ -70,13 +70,15 @@ _TEXT_AFTER_QUOTE = csv.Error(
 
 
 class CsvRows(RecordKind):
-    """CSV rows. If fields can be quoted, rows end at the line ends outside of such fields."""
+    """The reader for CSV rows. If quoting is enabled, line breaks in quoted fields do not end a
+    row."""
 
     follows_lines = False
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows)
-        self.is_cut = not rows.escape  # escaped quotes are converted from the beginning on
+        # Escaped quotes must be converted from the start of the file, which prevents splitting.
+        self.is_cut = not rows.escape
 
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
@@ -111,7 +113,7 @@ class CsvRows(RecordKind):
         return QuotedFields(format).ends_open(blocks)
 
     def skip(self, lines: Iterator[bytes], format: TextFormat, is_open: bool) -> tuple[int, int]:
-        """Skip to the end of the row if the cut is inside one of its quoted fields."""
+        """Skip to the end of the row if the split boundary is inside a quoted field."""
         fields = QuotedFields(format)
         size_bytes = 0
         skipped = 0
@@ -120,12 +122,13 @@ class CsvRows(RecordKind):
             size_bytes += len(line)
             skipped += 1
             if size_bytes > ROW_BYTES_MAX or skipped > ROW_LINES_MAX:
-                return sys.maxsize, skipped  # do not cut the rest: reading this row will fail
+                # Reading this row will fail, so do not split the rest of the file.
+                return sys.maxsize, skipped
         return size_bytes, skipped
 
 
 def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-    """Yield the same bytes, cut at ends of rows.
+    """Yield the same bytes in chunks that end at row boundaries.
 
     Raises:
         InputUnreadableError: a row is too long.
@@ -135,7 +138,8 @@ def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
     pending_bytes = cut = before = 0
     is_open = False
     for data, bytes_in in lines.whole(pieces):
-        # More text follows, so it has to be cut. The end of a text always ends a row.
+        # The previous chunk is split only now that more text follows, because the end of the input
+        # always ends a row.
         if cut:
             last = pending.pop()
             yield b"".join((*pending, memoryview(last)[:cut])), before
@@ -154,13 +158,14 @@ def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
 
 
 class CsvReader:
-    """Parses lines to rows, as dicts by column names, or as lists."""
+    """Parses CSV lines into rows, which are either dicts keyed by column name or lists."""
 
     def __init__(self, lines: Lines) -> None:
         rows = lines.format.rows
         self._lines = lines
         self._separator = rows.separator or ","
-        self._columns = tuple(map(sys.intern, rows.columns))  # as the keys in user code are
+        # Intern the names, because string literals used as keys in user code are interned too.
+        self._columns = tuple(map(sys.intern, rows.columns))
         self._named = rows.named
         self._reader = partial(csv_reader, separator=self._separator, quoted=rows.quoted)
         self._names = [*rows.columns] if rows.named and len(rows.columns) > 1 else None
@@ -171,7 +176,8 @@ class CsvReader:
         self._skipped = frozenset[str]()
         self._typed = None
         if rows.cells is not None and rows.columns:
-            from map_reduce.readers.csv.typed_rows import TypedRows  # late: many jobs read text
+            # Imported lazily, because many jobs read all cells as strings.
+            from map_reduce.readers.csv.typed_rows import TypedRows
 
             self._typed = TypedRows(lines, rows.cells)
         if rows.unread and rows.named and rows.columns:
@@ -180,12 +186,13 @@ class CsvReader:
         self._to_dicts = _dict_builder(self._columns, self._skipped)
 
     def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
-        """Do what :meth:`RecordKind.read` does."""
+        """Yield batches of rows, as :meth:`RecordKind.read` does."""
         batches = self._read(pieces, first_line)
         if self._typed is not None:
             batches = self._typed.convert(batches)
         if self._lines.format.rows.partitions:
-            from map_reduce.readers.named_partitions import add_partitions  # few jobs need it
+            # Imported lazily, because few jobs use partitions.
+            from map_reduce.readers.named_partitions import add_partitions
 
             batches = add_partitions(self._lines, batches)
         if not self._lines.format.rows.any_spelling:
@@ -196,7 +203,8 @@ class CsvReader:
         )
 
     def _read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
-        pending: list[Any] = []  # lines whose first row may be incomplete
+        # Unparsed lines, whose first row might be incomplete.
+        pending: list[Any] = []
         first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
         headers = filter(None, (self._names, self._header))
@@ -210,14 +218,16 @@ class CsvReader:
             if not pending:
                 first = numbers[0]
             pending += lines
-            if parsed_lines:  # a quoted field goes on, up to the next quote
+            # A quoted field is still open, and can only end at another quote.
+            if parsed_lines:
                 characters += sum(map(len, lines))
                 can_end = can_end or any(type(line) is not str or '"' in line for line in lines)
                 is_endless = len(pending) > ROW_LINES_MAX or characters > ROW_BYTES_MAX
                 if not can_end and is_endless:
                     break
                 if not (can_end and (len(pending) >= 2 * parsed_lines or is_endless)):
-                    continue  # so that a long row is not parsed again for each line
+                    # Collect more lines first, so that a long row is not parsed over and over.
+                    continue
             keys, values, used = self._parse(pending, first)
             if values:
                 yield keys, values, bytes_in
@@ -245,15 +255,15 @@ class CsvReader:
             )
 
     def get_types(self) -> Mapping[str, ColumnType]:
-        """Return the types that cells have to fit, by the names of their columns."""
+        """Return the required type of each typed column, keyed by column name."""
         return {} if self._typed is None else self._typed.types
 
     def note_rows(self) -> None:
-        """Note that other code has read valid rows of this text."""
+        """Record that a scanner has read valid rows from this stream."""
         self._has_rows = True
 
     def _parse(self, lines: list[Any], first: int) -> tuple[Sequence[int], list[Any], int]:
-        """Parse the rows that end in these lines. Also returns how many lines they take."""
+        """Parse the complete rows. Return their line numbers, the rows, and the lines consumed."""
         bad = {}
         if self._lines.keep_bad:
             bad = {at: line for at, line in enumerate(lines) if type(line) is Undecodable}
@@ -264,7 +274,8 @@ class CsvReader:
             else lines
         )
         rows, ends = self._parse_rows(texts, first)
-        rows.pop()  # it contains the end mark
+        # The last row contains END_SENTINEL.
+        rows.pop()
         used = ends[-2] if len(ends) > 1 else 0
         numbers: Sequence[int] = range(first, first + used)
         if len(rows) < used:
@@ -283,13 +294,14 @@ class CsvReader:
         return keys, values, used
 
     def _parse_rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
-        """All rows or errors in their place, and for each the number of lines to its end."""
+        """Return each row (or its parse error), and the line count at the end of each row."""
         has_faults = False
         with long_fields():
             reader = self._reader(chain(texts, (END_SENTINEL,)), strict=True)
             try:
                 parsed = list(reader)
-                if len(parsed) == reader.line_num:  # each row is one line
+                # Fast path: every row is a single line.
+                if len(parsed) == reader.line_num:
                     return parsed, range(1, len(parsed) + 1)
             except csv.Error as error:
                 has_faults = "end of data" not in str(error)  # the last row continues
@@ -312,8 +324,11 @@ class CsvReader:
         return rows, ends
 
     def _row_by_row(self, texts: list[str]) -> tuple[list[Any], list[int]]:
-        """Parse each row on its own. After an error the csv module forgets an open quoted field,
-        and would disagree with the cuts about where the next row begins."""
+        """Parse each row separately.
+
+        After an error, the csv module forgets that a quoted field is open. It would then disagree
+        with the split boundaries about where the next row starts.
+        """
         fields = QuotedFields(self._lines.format)
         rows: list[Any] = []
         ends = [0]
@@ -329,12 +344,13 @@ class CsvReader:
         return [*rows, [END_SENTINEL]], [*ends[1:], len(texts) + 1]
 
     def _check_quotes(self, rows: list[Any], ends: Sequence[int], first: int) -> None:
-        """Warn of the first row that seems to contain other rows between stray quotes."""
+        """Warn about the first row that seems to contain other rows between stray quotes."""
         if self._has_warned or self._lines.is_sample:
             return
         separator = self._separator
         columns = len(self._columns)
-        if columns != 1 and set(map(type, rows)) == {list}:  # check all rows at once, for speed
+        # For speed, first check all rows together.
+        if columns != 1 and set(map(type, rows)) == {list}:
             cells = [cell for row in rows for cell in row if "\n" in cell]
             if not has_separators("\0".join(cells), separator):
                 return
@@ -348,7 +364,7 @@ class CsvReader:
                 return
 
     def _quote_error(self, text: str) -> csv.Error | None:
-        """What is wrong with the quotes in a row, which the csv module would remove."""
+        """Return the error for a row's malformed quotes, which csv would silently drop, or None."""
         delimiter = re.escape(self._separator[0])
         for variant in (text, re.sub(rf'" +(?={delimiter}|$)', '"', text)):
             with long_fields(), suppress(csv.Error):
@@ -357,7 +373,7 @@ class CsvReader:
         return _ESCAPED_QUOTE if '\\"' in text else _TEXT_AFTER_QUOTE
 
     def _finish_regular(self, rows: list[Any]) -> list[Any] | None:
-        """Finish all rows, if each has all columns and none is empty."""
+        """Convert all rows in bulk. Return None if any is empty, malformed or a repeated header."""
         try:
             width = len(self._columns) or max(map(len, rows), default=0)
             if (
@@ -370,19 +386,22 @@ class CsvReader:
             finished = self._finish(rows)
             self._has_rows = self._has_rows or bool(rows)
             return finished
-        except (TypeError, ValueError):  # there are errors, or rows with another number of columns
+        except (TypeError, ValueError):
+            # Some rows are parse errors, or have the wrong number of columns.
             return None
 
     def _finish(self, rows: list[list[str]]) -> list[Any]:
-        """Make dicts if columns are named. Raises ValueError for a wrong number of columns."""
+        """Convert rows to dicts if columns are named. Raise ValueError if a row's width is
+        wrong."""
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:
-        """Finish one row. Returns None for one that is skipped."""
+        """Validate and convert one row. Return None if the row should be skipped."""
         if isinstance(row, csv.Error):
             return bad_record(self._lines, number, text, f"is not a valid CSV row ({row})")
         width = len(self._columns)
-        is_empty_cell = width == len(row) == 1 and text.startswith('""')  # as pandas writes it
+        # pandas writes "" for a missing value in a single-column table.
+        is_empty_cell = width == len(row) == 1 and text.startswith('""')
         if (
             not (any(row) or is_empty_cell or (len(row) > 1 and self._keeps_empty_row(number)))
             or row in (self._names, self._header)
@@ -399,8 +418,11 @@ class CsvReader:
         return self._finish([(row + [""] * width)[: width or None]])[0]
 
     def _keeps_empty_row(self, number: int) -> bool:
-        """Return whether a line such as ``,,,`` is a row. It can be a database's row of NULLs, or
-        what a spreadsheet leaves below a table, and only the user knows which."""
+        """Return whether a line of only separators, such as ``,,,``, counts as a row.
+
+        It could be a row of NULLs from a database, or padding that a spreadsheet wrote below a
+        table. Only the user knows which.
+        """
         if not self._empty_rows and not self._lines.is_sample:
             self._empty_rows = "keep"
             warn(
@@ -413,7 +435,7 @@ class CsvReader:
         return self._empty_rows != "skip"
 
     def _advice(self, row: list[str], number: int) -> str:
-        """What to do about a row with a wrong number of columns."""
+        """Return a hint for the error about a row with the wrong number of columns."""
         if swallows_rows(row, self._separator, len(self._columns)):
             return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
         if self._has_rows or number > HEADER_LINES_MAX:
@@ -459,8 +481,11 @@ def _warn_of_stray_quotes(path: str, first_line: int, last_line: int) -> None:
 def _dict_builder(
     columns: tuple[str, ...], skipped: frozenset[str] = frozenset()
 ) -> Callable[[list[list[str]]], list[dict[str, str]]]:
-    """A function that turns rows into dicts. Generated code is fastest in Python, but slow to
-    compile for very many columns. It contains no text from the file."""
+    """Return a function that converts rows from lists to dicts.
+
+    Generated code is the fastest option in pure Python, but is slow to compile if there are very
+    many columns. The generated source contains no text from the file.
+    """
     kept = [name not in skipped for name in columns]
     if not 0 < len(columns) <= COLUMNS_IN_CODE_MAX:
         if skipped:

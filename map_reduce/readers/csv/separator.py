@@ -1,8 +1,8 @@
-"""Detects the separator of CSV from a sample of its first rows.
+"""Detects the separator of a CSV file from a sample of its first rows.
 
-The sample is parsed with each usual separator. The right one gives rows with as many cells as there
-are columns. If several do, the most frequent one in the first line is taken, with a warning.
-If that decides nothing either, the user has to choose.
+The sample is parsed with each common separator. The correct one produces rows with one cell per
+column. If several do, the most frequent separator in the first line is used, with a warning. If
+that is inconclusive too, the user has to specify the separator.
 """
 
 from __future__ import annotations
@@ -27,8 +27,10 @@ SAMPLE_ROWS = 200
 
 
 FIT_SHARE_MIN = 0.9
-"""A separator stays a candidate if it fits this well, compared with the best one. So a few damaged
-rows decide nothing."""
+"""Minimum fit, relative to the best separator, for a separator to remain a candidate.
+
+The tolerance prevents a few malformed rows from deciding the result.
+"""
 
 
 QUOTED_TO_END = re.compile(r'"[^"]*(?:"|\Z)')
@@ -38,40 +40,40 @@ _DECIMAL_COMMA = re.compile(r"\W{0,3}\d[\d. ]*,\d+\W{0,3}")
 
 
 def with_space(separator: str, header: str) -> str:
-    """Add a space to the separator if one follows it everywhere in the header's line."""
+    """Append a space to the separator if every separator in the header is followed by one."""
     _, *others = QUOTED_TO_END.sub("", header).split(separator)
     return f"{separator} " if others and all(name[:1] == " " for name in others) else separator
 
 
 class _Candidate(NamedTuple):
-    """The sample as one separator divides it."""
+    """The result of parsing the sample with one candidate separator."""
 
     sign: str
     first_row: list[str]
     columns: int
     fit: float
-    """The share of rows with a cell for each column. Shorter rows count half."""
+    """Fraction of rows that have a cell for every column. Shorter rows count as half."""
 
     is_readable: bool = False
-    """Whether it divides nearly all rows without too many cells, and some rows completely."""
+    """Whether nearly all rows split without excess cells, and at least one row is complete."""
 
     cuts_text: bool = False
-    """Whether it stands within brackets or quotes in the first line."""
+    """Whether the separator occurs inside brackets or quotes in the first line."""
 
     has_decimal_commas: bool = False
-    """Whether the rows have commas, and all of them are within cells such as ``1,5``."""
+    """Whether the rows contain commas, all of which are in numbers such as ``1,5``."""
 
     @property
     def is_punctuation(self) -> bool:
-        """Whether it is a comma with a space after it everywhere in the first row."""
+        """Whether the separator is a comma that is always followed by a space in the first row."""
         return self.sign == "," and all(cell[:1] == " " for cell in self.first_row[1:])
 
 
 def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) -> str:
-    """Return the separator of the lines in ``sample``, which begin with line ``number`` of a file.
+    """Return the separator used in ``sample``, which starts at line ``number`` of the file.
 
     Raises:
-        InputUnreadableError: several separators fit, and the first line does not decide.
+        InputUnreadableError: several separators fit, and the first line does not break the tie.
     """
     tried = {sign: _try_separator(sign, sample, rows) for sign in SEPARATORS}
     best, rival = _best_fitting([*tried.values()])
@@ -101,7 +103,7 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
 
 
 def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | None]:
-    """Return the separator that fits the rows best, and another one if it is as likely."""
+    """Return the best-fitting separator, and an equally likely rival if there is one."""
     candidates = [
         candidate
         for candidate in tried
@@ -126,7 +128,7 @@ def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | Non
         candidates, key=lambda candidate: (-len(candidate.first_row), candidate.is_punctuation)
     )
     for rival in rivals:
-        # Commas are common within cells, so their greater number proves nothing.
+        # Commas are common inside cells, so a higher comma count is not evidence.
         has_more = len(best.first_row) > len(rival.first_row)
         is_weak = rival.is_punctuation or len(rival.first_row) == 1
         if not (is_weak or (has_more and (best.sign != "," or not best.fit))):
@@ -135,7 +137,7 @@ def _best_fitting(tried: list[_Candidate]) -> tuple[_Candidate, _Candidate | Non
 
 
 def _most_frequent(line: str) -> str:
-    """Return the most frequent separator outside quotes: a comma if there is none, "" for a tie."""
+    """Return the most frequent separator outside quotes, "," if there is none, or "" for a tie."""
     unquoted = QUOTED_TO_END.sub("", line)
     counts = Counter({sign: unquoted.count(sign) for sign in SEPARATORS})
     [(sign, most), (_, second)] = counts.most_common(2)
@@ -143,9 +145,9 @@ def _most_frequent(line: str) -> str:
 
 
 def _may_have_uneven_rows(usual: _Candidate, best: _Candidate) -> bool:
-    """Whether ``usual`` may be right although ``best`` fits better, because rows differ in length.
+    """Return whether uneven row lengths could explain why ``usual`` fits worse than ``best``.
 
-    A tab that fits better is believed: cells seldom contain one.
+    A tab that fits better is always trusted, because cells rarely contain tabs.
     """
     is_text = usual.cuts_text or usual.is_punctuation or best.has_decimal_commas
     return usual.is_readable and not is_text and best.sign != "\t"
@@ -156,7 +158,7 @@ def _has_header(rows: Rows) -> bool:
 
 
 def _breaks_cells(sign: str, line: str) -> bool:
-    """Return whether ``sign``, as the separator, would cut through brackets or quotes."""
+    """Return whether splitting the line at ``sign`` would break up brackets or quotes."""
     escaped = re.escape(sign)
     quoted_cell = rf'(?:^|(?<={escaped})) ?"(?:[^"]|"")*(?:"(?={escaped}|$)|\Z)'
     return any(
@@ -171,7 +173,8 @@ def _try_separator(sign: str, sample: Sequence[str], rows: Rows) -> _Candidate:
     has_header = _has_header(rows)
     spaced = with_space(sign, sample[0]) if has_header and '"' in sample[0] else sign
     table: list[list[str]] = []
-    with suppress(csv.Error):  # the job reports the damaged row; those before it are the sample
+    # Use only the rows before a malformed row. The job reports that row later.
+    with suppress(csv.Error):
         for row in islice(csv_reader(sample, spaced, quoted=rows.quoted), SAMPLE_ROWS):
             if any(row):
                 table.append(row)

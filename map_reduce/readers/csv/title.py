@@ -1,12 +1,12 @@
-"""Finds the row of names in CSV that begins with a title or with comments.
+"""Finds the header row in a CSV file that starts with a title or comments.
 
-The first row names the columns, unless all of this holds:
+The first row is the header, unless all of the following hold:
 
-- A later row can name them: it has words that do not occur again in their columns.
-- The rows above it are not the beginning of a table that gains columns. If they look like a table,
-  they must be a heading, or a block of settings or totals that is set off, and the user is warned.
-- Each of these rows is too short to name the columns. Or it is a remark that is set off from a
-  table with names above numbers.
+- A later row could be the header: it contains words that do not recur in their columns.
+- The rows above that row are not the start of a table that gains columns later. If they look like a
+  table, they must be a heading, or a separate block of settings or totals, and the user is warned.
+- Each row above is either too short to be the header, or is a remark that is set apart from a table
+  with names above numeric columns.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ TITLE_ROWS_MAX = 100
 ROWS_COMPARED = 20
 
 HEADING_LINES_MAX = 3
-"""More lines of plain text in a row can be a table of one column."""
+"""Maximum number of lines in a heading. More lines of plain text could be a one-column table."""
 
 _FIGURE = re.compile(r"(?!(19|20)\d\d$)\W{0,3}\d[-+\d.,:/'\sTZeE]*\W{0,2}")
-"""A number, date or time. A year is none, because it can name a column."""
+"""Matches a number, date or time. Years are excluded, because they can be column names."""
 
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
 
@@ -38,8 +38,13 @@ _LABEL = re.compile(r"[^\W\d][^:=]*(:$|: |=)")
 
 
 class Title(NamedTuple):
-    """The number of lines above the names, and another number if that is possible too.
-    ``is_preamble`` says that these lines look like a table themselves."""
+    """The result of title detection.
+
+    Attributes:
+        lines: the number of lines above the header.
+        other_lines: an alternative value for ``lines`` if the result is ambiguous.
+        is_preamble: whether the lines above the header look like a table themselves.
+    """
 
     lines: int = 0
     other_lines: int | None = None
@@ -47,7 +52,7 @@ class Title(NamedTuple):
 
 
 class _Row(NamedTuple):
-    """A row that is not empty. ``cells`` lacks the empty ones at its end; ``width`` counts them."""
+    """A non-empty row. ``cells`` omits trailing empty cells, whereas ``width`` counts them."""
 
     line: int
     cells: list[str]
@@ -69,7 +74,7 @@ class _Row(NamedTuple):
 
     @property
     def is_label(self) -> bool:
-        """Whether it is like ``Date: today``."""
+        """Whether the row starts with a label, as in ``Date: today``."""
         return _LABEL.match(self.cells[0]) is not None
 
     @property
@@ -82,7 +87,7 @@ class _Row(NamedTuple):
 
     @property
     def figures(self) -> list[bool]:
-        """Which of its cells are numbers."""
+        """For each cell, whether it is a number, date or time."""
         return [bool(_FIGURE.fullmatch(cell.strip())) for cell in self.cells]
 
     @property
@@ -91,9 +96,11 @@ class _Row(NamedTuple):
 
 
 def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
-    """Return how many of these lines stand above the names. ``separator`` is "" if unknown."""
+    """Determine how many of the sample's lines precede the header. ``separator`` is "" if
+    unknown."""
     tables = [_parse(sample, sign, quoted) for sign in ([separator] if separator else SEPARATORS)]
-    # If a separator divides the lines alike, it is the one, and no other can make a title.
+    # If a separator gives all lines the same width, assume that it is correct, and ignore titles
+    # that only other separators would find.
     regular = [rows for rows in tables if _is_regular(rows[:ROWS_COMPARED])]
     titles = [title for title in map(_find_names, regular or tables) if regular or title.lines]
     title = min(titles, key=lambda title: title.lines, default=Title())
@@ -106,10 +113,10 @@ def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
 
 
 def judge_sheet_title(sample: Sequence[tuple[int, list[str]]], index: int) -> Title:
-    """Return the row of a sheet's names: the one at ``index``, or the first if it can be that.
+    """Decide whether a sheet's header is the row at ``index`` or its first row.
 
-    ``sample`` has the number and the cells of each row that is not empty. Unlike lines of CSV,
-    rows count from the top of the sheet.
+    ``sample`` contains the number and cells of each non-empty row. Unlike for CSV, the result
+    counts rows from the top of the sheet.
     """
     rows = [
         _Row(line, cells, len(cells), at > 0 and line > sample[at - 1][0] + 1)
@@ -135,7 +142,8 @@ def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
     rows: list[_Row] = []
     line = 0
     follows_gap = False
-    with suppress(csv.Error):  # the job reports the damaged row; those before it are the sample
+    # Use only the rows before a malformed row. The job reports that row later.
+    with suppress(csv.Error):
         for cells in islice(reader, TITLE_ROWS_MAX + ROWS_COMPARED):
             width = len(cells)
             while cells and not cells[-1].strip():
@@ -152,8 +160,11 @@ def _most(answers: Iterable[bool]) -> bool:
 
 
 def _is_regular(rows: list[_Row]) -> bool:
-    """Whether the rows are as wide as the first one. Most are enough, unless the first is a remark
-    or another one looks like names between other separators."""
+    """Return whether the rows have the same width as the first row.
+
+    A majority is enough, unless the first row is a remark, or another row looks like a header with
+    a different separator.
+    """
     if not rows or rows[0].width < 2:
         return False
     is_remark = rows[0].is_comment or (rows[0].is_prose and not rows[-1].is_prose)
@@ -177,33 +188,36 @@ def _find_names(rows: list[_Row]) -> Title:
         elif found.other_lines:
             return Title(title.lines, found.other_lines)
         if not (names.is_comment or names.is_prose) or below[0].is_prose:
-            break  # only a remark can be one more line of the title
+            # Only a remark can turn out to be another line of the title.
+            break
     return title
 
 
 def _find_names_below_preamble(rows: list[_Row]) -> Title:
-    """Return a title that looks like a table itself, which is always in doubt."""
+    """Find a header below a preamble that looks like a table. The result is always ambiguous."""
     widest = 0
     for index, names in enumerate(rows[1:TITLE_ROWS_MAX], 1):
         above = rows[:index]
         below = rows[index + 1 : index + 1 + ROWS_COMPARED]
         widest = max(widest, len(above[-1].cells))
         if widest >= len(names.cells) and not names.follows_gap:
-            continue  # most rows, so they are told quickly
+            # This cheap check rules out most rows.
+            continue
         if _can_name(names, below) and _fits_above(above, names, below):
             if _is_preamble(above, names, below):
                 return Title(names.line, 0, is_preamble=True)
-            # If the names are the first row that is too long, its error has the advice.
+            # If the header is the first overlong row, the error for that row includes the hint.
             is_told = all(row.width == rows[0].width < len(names.cells) for row in above)
             return Title(0, None if is_told or _is_repeated(names, below) else names.line)
     return Title()
 
 
 def _fits_above(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
-    """Whether no row above the names can name the columns as well."""
+    """Return whether none of the rows above the candidate header could be the header instead."""
     rivals = [row for row in above if not _is_narrower(row, names, below)]
     if len(names.cells) > 2 and _most(row.figures == below[0].figures for row in rivals[1:]):
-        return False  # no settings, but the table's first rows
+        # These rows are the start of the table, rather than settings.
+        return False
     return not rivals or (
         names.follows_gap
         and _stands_out(names, below)
@@ -217,8 +231,10 @@ def _is_narrower(row: _Row, names: _Row, below: list[_Row]) -> bool:
 
 
 def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
-    """Whether rows that look like a table are a heading, settings or a summary above the real one,
-    and not the first rows of a table that gains columns."""
+    """Return whether table-like rows above the header are a heading, settings or a summary.
+
+    The alternative is that they are the first rows of a table that gains columns later.
+    """
     if _is_repeated(names, below) or _has_later_names(below):
         return False
     stands_out = _stands_out(names, below)
@@ -226,15 +242,19 @@ def _is_preamble(above: list[_Row], names: _Row, below: list[_Row]) -> bool:
     if len(block) <= HEADING_LINES_MAX:
         block = [row for row in block if not row.is_prose]
     is_short = len(below) < min((len(block or above) - 1) / 2, ROWS_COMPARED)
-    if not block:  # the other reading is a single column whose last cells have separators
+    # The alternative interpretation is a single column whose last cells contain separators.
+    if not block:
         is_heading = names.follows_gap or (all(row.is_phrase for row in above) and not is_short)
         return stands_out or (is_heading and not names.is_prose)
     first = [cell.strip() for cell in block[0].cells]
     if first == [cell.strip() for cell in names.cells if cell.strip()][: len(first)]:
-        return False  # the names are written again, with more of them
-    if block[0].has_figure and stands_out:  # such a row names no columns
+        # The header is repeated with additional columns.
+        return False
+    # A row that contains numbers is not a header.
+    if block[0].has_figure and stands_out:
         return True
-    if is_short or all(row.follows_gap for row in below):  # a summary below, or double spacing
+    # The rows below are a summary, or the file is double-spaced.
+    if is_short or all(row.follows_gap for row in below):
         return False
     if stands_out:
         return any(row.follows_gap for row in (*above, names) if row.line > block[-1].line)
@@ -251,7 +271,7 @@ def _can_name(names: _Row, below: list[_Row]) -> bool:
 
 
 def _has_later_names(rows: list[_Row]) -> bool:
-    """Whether most of these rows belong to another table, which begins after an empty line."""
+    """Return whether most of the rows belong to another table that starts after a blank line."""
     return any(
         row.follows_gap and not row.has_figure and _stands_out(row, rows[at + 1 :])
         for at, row in enumerate(rows[: len(rows) // 2])
@@ -259,12 +279,14 @@ def _has_later_names(rows: list[_Row]) -> bool:
 
 
 def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
-    """Whether some of the rows above the names can be a table, such as one that gained a column."""
+    """Return whether some rows above the header could be a table, such as one that gained a
+    column."""
     for cells, group in groupby(above, key=lambda row: len(row.cells)):
         run = [*group]
         may_be_prose = len(run) <= HEADING_LINES_MAX and not names.is_prose
         remarks = [row.is_marked or (row.is_prose and may_be_prose) for row in run]
-        if cells == 1 or remarks[0]:  # below a row of names, a row such as "#tag,5" is data
+        # Below a header, a row such as "#tag,5" is data rather than a comment.
+        if cells == 1 or remarks[0]:
             run = [row for row, is_remark in zip(run, remarks, strict=True) if not is_remark]
         words = [row.cells[0] for row in run if not row.is_phrase]
         if cells > 1:
@@ -279,15 +301,17 @@ def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
 
 
 def _are_settings(rows: list[_Row], names: _Row) -> bool:
-    """Whether rows are pairs such as ``Account,123`` and ``Currency,EUR``. Unlike the cells of a
-    column, their values are of different kinds."""
+    """Return whether the rows are key-value pairs, such as ``Account,123`` and ``Currency,EUR``.
+
+    Unlike the cells of a column, their values have mixed types.
+    """
     figures = sum(row.has_figure for row in rows)
     is_mixed = rows[0].has_figure or 0 < 2 * figures <= len(rows)
     return len(rows[0].cells) == 2 and is_mixed and rows[0].cells[0] != names.cells[0]
 
 
 def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) -> Title:
-    """Return the title if the rows above ``names`` are one, and whether that is in doubt."""
+    """Decide whether the rows above ``names`` are a title, and whether that is ambiguous."""
     stands_out = _stands_out(names, below)
     rivals = [
         row
@@ -304,16 +328,19 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
         return Title()
     for row in above:
         is_prose = row.is_prose and not names.is_prose
-        if row in rivals:  # it can name the columns as well
+        if row in rivals:
+            # This row could also be the header.
             is_remark = is_prose or (is_apart and (row.cells[0][-1:] == ":" or row.has_figure))
             is_set_off = is_apart or row.is_comment or row.has_year
             if not (is_remark and is_set_off and stands_out):
                 is_doubtful = (is_remark or row.is_comment) and (is_apart or stands_out)
                 return Title(0, names.line if is_doubtful else None)
         elif row in unmarked and not is_prose:
-            if len(row.cells) == 1:  # it can name the only column, whose cells have commas
+            if len(row.cells) == 1:
+                # This could be the header of a single column whose cells contain commas.
                 is_title = stands_out or is_apart or (row.is_phrase and not names.is_prose)
-            else:  # it can be a row of names that lacks some
+            else:
+                # This could be a header in which some names are missing.
                 is_set_off = is_apart or row.has_year or row.has_figure or not all(row.cells)
                 is_title = is_set_off and (stands_out or (is_apart and names.cells[0] != ""))
             if not is_title:
@@ -326,7 +353,8 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
 
 
 def _stands_out(names: _Row, below: list[_Row]) -> bool:
-    """Whether the row has a word above a column of numbers, other than one for a missing value."""
+    """Return whether the row has a word, other than a missing-value marker, above a numeric
+    column."""
     for index, name in enumerate(names.cells):
         cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
         is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))
@@ -338,7 +366,8 @@ def _stands_out(names: _Row, below: list[_Row]) -> bool:
 
 
 def _is_repeated(names: _Row, below: list[_Row]) -> bool:
-    """Whether a name is also a value in its column. Rows that repeat all names are no data."""
+    """Return whether a name recurs as a value in its column, ignoring repeats of the whole
+    header."""
     return any(
         name == cell != ""
         for row in below

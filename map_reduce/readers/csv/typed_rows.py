@@ -1,7 +1,8 @@
-"""Applies ``types=`` and ``columns=`` of ``Csv`` to batches of rows, one column at a time.
+"""Applies the ``types=`` and ``columns=`` arguments of ``Csv`` to batches of rows, column by
+column.
 
-The user's functions are no part of a file's format, because only workers unpickle user code. They
-travel with the job's other functions, and the format has the number under which they are found.
+The user's converter functions are not part of a file's format, because only workers unpickle user
+code. They are sent with the job's other functions, and the format refers to them by number.
 
 This module is imported only if ``Csv`` has one of these arguments.
 """
@@ -38,16 +39,16 @@ from map_reduce.util.written_numbers import EITHER, NULL_TEXTS
 CONVERTERS: AttemptLocal[Mapping[int, Callable[[str], Any]]] = AttemptLocal(
     lambda: MapReduceError("the functions in types= can be called only from a task's thread")
 )
-"""The user's functions for columns, by ``ColumnType.function``."""
+"""The user's column converters, keyed by ``ColumnType.function``."""
 
 _DICT_ONLY = {dict}
 
 
 def find_columns(rules: CellRules, names: Sequence[str], path: str) -> dict[str, str]:
-    """Return the names that the rules use, each with its spelling among the names of a file.
+    """Map each column name in ``rules`` to its spelling in a file's header.
 
     Raises:
-        InputUnreadableError: the file lacks a column that the user has named.
+        InputUnreadableError: a column that the user specified is missing from the file.
     """
     typed = [column.name for column in rules.types if not rules.infers(column.name)]
     found = {}
@@ -66,13 +67,13 @@ def find_columns(rules: CellRules, names: Sequence[str], path: str) -> dict[str,
 
 
 class TypedRows:
-    """Converts and selects the cells of one text.
+    """Converts and selects the cells of one CSV stream.
 
     Attributes:
-        unconverted: the unread columns that it does not check, so that its rows can lack them.
+        unconverted: the unused columns that need no validation, so input rows can omit them.
 
     Raises:
-        InputUnreadableError: the text lacks a column that the user has named.
+        InputUnreadableError: a column that the user specified is missing from the file.
     """
 
     def __init__(self, lines: Lines, rules: CellRules) -> None:
@@ -111,11 +112,11 @@ class TypedRows:
 
     @property
     def types(self) -> Mapping[str, ColumnType]:
-        """The types that cells have to fit, by the names of their columns in the text."""
+        """The required type of each typed column, keyed by the column's name in the file."""
         return self._types
 
     def convert(self, batches: Iterable[NumberedRecords]) -> Iterator[NumberedRecords]:
-        """Yield the same batches with finished rows. Raises as :func:`bad_record`."""
+        """Yield the batches with converted rows. Raises the same error as :func:`bad_record`."""
         for numbers, records, bytes_in in batches:
             if {*map(type, records)} == _DICT_ONLY:
                 yield numbers, self._convert(numbers, records), bytes_in
@@ -159,7 +160,7 @@ class TypedRows:
         return rows
 
     def _check_unseen(self, name: str, texts: list[str]) -> None:
-        """Warn if the first values of a column that was empty in the sample have a type."""
+        """Warn if a column that was empty in the sample turns out to contain typed values."""
         absent = NULL_TEXTS.union(self._rules.missing)
         if not (cells := [text for text in texts if text.strip() not in absent]):
             return
@@ -193,7 +194,7 @@ class TypedRows:
 def _match_types(
     rules: CellRules, names: Sequence[str], spelled: Mapping[str, str], path: str
 ) -> dict[str, ColumnType]:
-    """Return the types by the names of a file. A column that no sample has had is text."""
+    """Return the types keyed by a file's column names. Columns absent from the sample are str."""
     if rules.is_inferred:
         known = {column.name: column for column in rules.types}
         known |= {spelled[name]: known[name] for name in rules.named}
@@ -230,7 +231,7 @@ def _find_function(column: ColumnType) -> Callable[[str], Any] | None:
 
 
 def _widen(column: ColumnType, text: str) -> ColumnType:
-    """Return the type for an inferred column that also takes this cell."""
+    """Return a wider type for an inferred column that also accepts the cell ``text``."""
     own = infer_type(column.name, [text], EITHER if column.form != "," else ",", ()).type
     kinds = {own, column.type}
     if kinds <= {"int", "float"}:

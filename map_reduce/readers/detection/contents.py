@@ -1,4 +1,4 @@
-"""Recognises the format of a table by its beginning."""
+"""Detects the format of a table from the start of its contents."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from map_reduce.util.nested import MISSING, find_nested
 LINES_COMPARED = 50
 
 TABLE_MAGIC = (b"PAR1", b"ARROW1")
-"""The first bytes of Parquet and Arrow files."""
+"""Magic bytes at the start of Parquet and Arrow files."""
 
 FILES_MAX = 8
-"""How many files are tried, if the first ones are no tables."""
+"""Maximum number of files to inspect if the first files are not tables."""
 
 
 def format_of_files(files: Iterable[tuple[str, str]]) -> str:
-    """Return the format of the first file. A README or notes before it do not count.
+    """Return the format of the first data file, skipping any READMEs or notes before it.
 
     Args:
-        files: the path of each file with its own format, which is "" if it is unknown.
+        files: the path and format of each file. The format is "" if it is unknown.
     """
     first = ""
     for path, format in islice(files, FILES_MAX):
@@ -41,7 +41,7 @@ def format_of_files(files: Iterable[tuple[str, str]]) -> str:
 
 
 def format_of_binary(first: bytes) -> str:
-    """Return the format of a file that begins with these bytes, or "" if it may contain text."""
+    """Return the binary format that a file's first bytes indicate, or "" if it might be text."""
     if first.startswith(TABLE_MAGIC):
         return "parquet"
     is_workbook = first.startswith(b"PK\3\4") and re.search(rb"xl/(workbook|worksheets/)", first)
@@ -49,10 +49,10 @@ def format_of_binary(first: bytes) -> str:
 
 
 def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> str:
-    """Return the format of a text; "lines" if it seems to be no table.
+    """Detect a text file's format from its start. Return "lines" if it does not look like a table.
 
     Args:
-        columns: the names that are asked for.
+        columns: the column names that the user has requested.
     """
     beginning = beginning.lstrip("\ufeff\x1e \t\r\n")
     named = format_of_name(path)
@@ -65,16 +65,17 @@ def format_of_text(beginning: str, path: str, columns: Collection[str] = ()) -> 
     if re.match(r'\{\s*["}]', beginning):
         return "jsonl" if _begins_with_row(beginning, columns) else "json"
     if named == "json":
-        return "jsonl"  # whose first line is damaged
+        # Assume JSON Lines with a corrupt first line.
+        return "jsonl"
     has_names = not columns or any(name.casefold() in beginning.casefold() for name in columns)
     return "csv" if has_names else "lines"
 
 
 def has_object_lines(beginning: str) -> bool:
-    """Whether most lines after the first hold one JSON object each.
+    """Return whether most lines after the first contain one JSON object each.
 
-    Such a text is JSON lines, whatever its first line is. Within one larger value, commas would
-    stand between these objects.
+    Such a file is JSON Lines, whatever its first line contains. If the objects were part of one
+    larger value, commas would separate them.
     """
     lines = re.split("[\r\n]+", beginning, maxsplit=LINES_COMPARED)[1:LINES_COMPARED]
     others = [line for line in lines if line.strip()]
@@ -90,11 +91,13 @@ def _is_object(line: str) -> bool:
 
 
 def _begins_with_row(text: str, columns: Collection[str]) -> bool:
-    """Whether the object at the beginning is a row, and not a wrapper around an array of rows."""
+    """Return whether the first JSON object is a row, rather than a wrapper around an array of
+    rows."""
     try:
         first, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
-        return re.match(r".*\S.*\n\{", text) is not None  # a damaged line, or a long object
+        # Either the first line is corrupt, or the object is longer than the sample.
+        return re.match(r".*\S.*\n\{", text) is not None
     if text[end:].strip():
         return True
     inner_rows = _rows_in_arrays(first)
@@ -116,7 +119,7 @@ def _rows_in_arrays(outer: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 class DetectedRows(RecordKind):
-    """The rows of a pipe, whose format is not known until it is read."""
+    """The reader for a pipe, whose format is unknown until its first bytes are read."""
 
     def __init__(self, rows: Rows, create_kind: Callable[[Rows], RecordKind]) -> None:
         super().__init__(rows)

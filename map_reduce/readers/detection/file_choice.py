@@ -1,7 +1,8 @@
-"""Chooses the files of an archive or a pattern by their names, and warns of the others.
+"""Selects the files of an archive or glob pattern by name, and warns about the skipped files.
 
-Downloads have a README beside their tables. A file is skipped only if its name says that it is of
-another kind. If its name says nothing, it is read; beside tables, the warning says so.
+Downloaded datasets often have a README next to their tables. A file is skipped only if its name
+indicates a different format. A file with an uninformative name is read, with a warning if there are
+tables alongside it.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ _FORMATS = {
     "array": (("json",), ("csv",)),
     "detected": (("csv", "jsonl", "json"), ()),
 }
-"""For each kind of table: the formats of its own files, and of those that it cannot read."""
+"""Maps each kind of table to the file formats that it reads and the formats that it cannot read."""
 
 RECORD_KINDS = (*_FORMATS, "grouped", "separated")
-"""The kinds of records for which a README is no data."""
+"""Record kinds for which a README is not data."""
 
 _NUMBER = re.compile(r"[.-][\d-]+(?=(\.(gz|bz2|xz|zst|lz4))?$)")
-"""Of a rotated file, as in ``a.csv.1``."""
+"""Matches the numeric suffix of a rotated file, as in ``a.csv.1``."""
 
 
 class FileChoice:
-    """The choice among the files of one archive or pattern, for a kind of records."""
+    """Tracks which files of one archive or glob pattern are read or skipped for a record kind."""
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
@@ -44,11 +45,12 @@ class FileChoice:
         self._has_table = False
 
     def leave_out(self, name: str, reason: str) -> None:
-        """Note a file for the warning."""
+        """Record a skipped file for the warning."""
         self._left_out.setdefault(reason, []).append(name)
 
     def accepts(self, name: str, *, is_hidden: bool = False) -> bool:
-        """Return whether a file is read. Do not ask for an empty one, which needs no warning."""
+        """Return whether to read a file. Do not call this for empty files, which need no
+        warning."""
         if self._kind not in _FORMATS:
             self.note_read(name)
             return True
@@ -64,23 +66,25 @@ class FileChoice:
         return True
 
     def note_read(self, name: str) -> None:
-        """Note a file that is read whatever its name is. As plain lines, a README is data too."""
+        """Record a file that is read regardless of its name. For plain lines, a README is data
+        too."""
         if self._kind in RECORD_KINDS and is_readme(name) and not format_of_name(name):
             self._readmes.append(name)
 
     def describe_left_out(self) -> str:
-        """Return the names of the files that were skipped, with the reasons; "" for none."""
+        """List the skipped files and the reasons, or return "" if there are none."""
         return "; ".join(f"{_listed(names)} ({why})" for why, names in self._left_out.items())
 
     def warn(self, where: str, advice: str) -> None:
-        """Warn of the files that were skipped, and of those that may have no records."""
+        """Warn about skipped files, and about files that are read but might not contain records."""
         if count := sum(map(len, self._left_out.values())):
             warn(
                 f"{count} {'file' if count == 1 else 'files'} of {where} "
                 f"{'is' if count == 1 else 'are'} skipped: {self.describe_left_out()}. {advice}",
                 subject=f"files are left out: {', '.join(sorted(self._left_out))}",
             )
-        # Spark gives JSON lines the ending .json, so such files are the tables if no others are.
+        # Spark gives JSON Lines files the extension .json, so such files count as the tables if
+        # there are no others.
         others = [name for name in self._unknown if self._has_table or not _format_of(name)]
         has_table = self._has_table or others != self._unknown
         if doubtful := self._readmes + (others if has_table else []):

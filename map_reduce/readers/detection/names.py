@@ -1,4 +1,4 @@
-"""Recognises the kind of a file by its name."""
+"""Detects the type of a file from its name."""
 
 from __future__ import annotations
 
@@ -26,18 +26,20 @@ _SYSTEM_FILES = (".ds_store", "desktop.ini", "thumbs.db")
 
 
 def is_system_file(name: str) -> bool:
-    """Return whether macOS or Windows leaves files of this name in folders. They are not data.
+    """Return whether this is the name of a metadata file that macOS or Windows creates in folders.
 
-    On a disk without extended attributes, macOS keeps those of ``a.csv`` in ``._a.csv``.
+    On a file system without extended attributes, macOS stores the attributes of ``a.csv`` in
+    ``._a.csv``.
     """
     return name.startswith("._") or name.lower() in _SYSTEM_FILES
 
 
 def is_accidental_match(name: str, pattern: str) -> bool:
-    """Return whether a name that matches a pattern is a system file that it does not ask for.
+    """Return whether a matching name is a system file that the pattern does not explicitly select.
 
-    A pattern asks for one if it depends on more than the first character, as ``*.ini``,
-    ``Thumbs.*`` and ``._*`` do. Patterns such as ``*``, ``*.*``, ``.*`` and ``d*`` do not.
+    A pattern selects a system file explicitly if the match depends on more than the first
+    character, as with ``*.ini``, ``Thumbs.*`` and ``._*``. Patterns such as ``*``, ``*.*``, ``.*``
+    and ``d*`` do not.
     """
     if not is_system_file(name):
         return False
@@ -46,32 +48,34 @@ def is_accidental_match(name: str, pattern: str) -> bool:
 
 
 def is_hidden_name(name: str) -> bool:
-    """Return whether a file or folder is hidden. Office hides its lock files, such as
-    ``~$a.xlsx``, which it keeps beside an open document."""
+    """Return whether a file or folder name is hidden.
+
+    This includes the lock files that Office creates next to open documents, such as ``~$a.xlsx``.
+    """
     return name.startswith((".", "~$"))
 
 
 def is_readme(path: str) -> bool:
-    """Return whether a name is that of a README or a licence."""
+    """Return whether a path names a README or licence file."""
     return bool(_README.search(path))
 
 
 def is_document(path: str) -> bool:
-    """Return whether a name is that of a README, a licence or another text that is no table."""
+    """Return whether a path names a README, a licence or another non-tabular document."""
     return is_readme(path) or path.lower().endswith(_DOCUMENT_ENDINGS)
 
 
 def is_archive_name(path: str) -> bool:
-    """Return whether a name is that of a zip or tar archive."""
+    """Return whether a path has the extension of a zip or tar archive."""
     return bool(re.search(r"(?i)\.(zip|tar|tar\.\w+|tgz|tbz2?|txz|tzst)$", path))
 
 
 def format_of_name(path: str) -> str:
-    """Return the format that a name such as ``a.csv.gz`` stands for, or ""."""
+    """Return the format that a file name such as ``a.csv.gz`` indicates, or ""."""
     ending = _ENDING.search(path.lower())
     return _FORMATS.get(ending[1], "") if ending else ""
 
 
 def are_of_one_kind(paths: Iterable[str]) -> bool:
-    """Return whether the names of these files all say the same."""
+    """Return whether all the file names indicate the same type of file."""
     return len({(format_of_name(path), is_document(path), is_readme(path)) for path in paths}) < 2

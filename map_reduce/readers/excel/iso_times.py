@@ -1,7 +1,7 @@
-"""Reads the dates and times of Strict Open XML, which are text of ISO 8601 instead of numbers.
+"""Reads dates and times in Strict Open XML, which stores them as ISO 8601 strings, not numbers.
 
-They get the values that they have in an ordinary workbook. Excel writes 14:30 as
-``14:29:59.9999999999968050``, so they are rounded to milliseconds.
+The results equal the values in an ordinary workbook. They are rounded to milliseconds, because
+Excel writes 14:30 as ``14:29:59.9999999999968050``.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ _FRACTION = re.compile(r"\.\d+")
 
 
 def read_iso_time(text: str, time_kind: str | None) -> date | time | timedelta:
-    """Return the value of a cell whose format shows a "date", "time", "datetime" or "timedelta".
+    """Parse an ISO 8601 cell whose number format is a "date", "time", "datetime" or "timedelta".
 
     Raises:
-        ValueError: the text is none of these.
+        ValueError: the string is not a valid date, time or duration.
     """
     if duration := _DURATION.fullmatch(text):
         sign, *parts = duration.groups("0")

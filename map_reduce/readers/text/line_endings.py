@@ -1,10 +1,10 @@
-"""Finds the ends of lines in encoded text, without decoding it.
+r"""Finds line endings in encoded text without decoding it.
 
-Text can be cut at its line ends without decoding, if the bytes of a line end have no other meaning.
-That is true for UTF-8, the code pages and the East Asian encodings, in which the byte ``\\n`` is
-always a line feed; for UTF-16 and UTF-32 at every second or fourth byte; and for EBCDIC with
-another byte. In ISO 2022, HZ and UTF-7, the meaning of a byte depends on earlier lines. Such text
-can be split into lines, but must be decoded from its beginning.
+Text can be split at line endings without decoding if the bytes of a line ending have no other
+meaning. That holds for UTF-8, the code pages and the East Asian encodings, where the byte ``\n`` is
+always a line feed. It also holds for UTF-16 and UTF-32 at every second or fourth byte, and for
+EBCDIC, which uses a different byte. In ISO 2022, HZ and UTF-7, the meaning of a byte depends on
+earlier lines. Such text can be split into lines, but must be decoded from the start.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ WIDE_ENCODINGS = {"utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"}
 
 
 _STATEFUL = ("utf_7", "hz", "iso2022")
-"""The beginnings of the names of encodings in which a byte's meaning depends on earlier ones."""
+"""Name prefixes of the encodings in which a byte's meaning depends on earlier bytes."""
 
 BACKWARDS_BYTES_MIN = 1 << 10
 BACKWARDS_BYTES_MAX = 4 << 20
 
 
 class LineEnds(NamedTuple):
-    """The bytes that end a line in an encoding, at positions that are multiples of their length."""
+    """Finds an encoding's line terminator, ``mark``, at offsets that are multiples of its
+    length."""
 
     mark: bytes
     encoding: str
@@ -37,7 +38,8 @@ class LineEnds(NamedTuple):
     """Whether the meaning of a line's bytes depends on earlier lines."""
 
     def last(self, data: bytes, before: int | None = None) -> int:
-        """The end of the last complete line in ``data`` (up to ``before``); 0 if there is none."""
+        """Return the end offset of the last complete line up to ``before``, or 0 if there is
+        none."""
         width = len(self.mark)
         at = data.rfind(self.mark, 0, before)
         while at > 0 and at % width:
@@ -45,7 +47,7 @@ class LineEnds(NamedTuple):
         return at + width if at >= 0 else 0
 
     def first(self, data: bytes) -> int:
-        """The end of the first line, or 0 if there is none."""
+        """Return the end offset of the first line, or 0 if there is no complete line."""
         width = len(self.mark)
         at = data.find(self.mark)
         while at > 0 and at % width:
@@ -53,7 +55,7 @@ class LineEnds(NamedTuple):
         return at + width if at >= 0 else 0
 
     def lines(self, data: bytes) -> Iterator[bytes]:
-        """Yield each line of ``data`` with its line end."""
+        """Yield each line of ``data``, including its line ending."""
         width = len(self.mark)
         start = 0
         at = data.find(self.mark)
@@ -68,7 +70,7 @@ class LineEnds(NamedTuple):
             yield data[start:]
 
     def count(self, data: bytes) -> int:
-        """The number of line ends in ``data``."""
+        """Return the number of line endings in ``data``."""
         if self.mark == b"\n":
             return count_line_ends(data, 0, len(data))
         if len(self.mark) == 1:
@@ -78,29 +80,30 @@ class LineEnds(NamedTuple):
 
 
 def line_ends(format: TextFormat) -> LineEnds:
-    """Return the line ends of a text in this format.
+    """Return the :class:`LineEnds` for a format's encoding and line terminator.
 
     Raises:
-        InputEncodingError: there is no such encoding.
+        InputEncodingError: the encoding is unknown.
     """
     try:
         return _line_ends(format.encoding, format.line_end)
-    except (LookupError, ValueError) as error:  # a null character
+    except (LookupError, ValueError) as error:
+        # A null character in the encoding's name causes ValueError.
         raise InputEncodingError(f"{format.encoding!r} is not a text encoding: {error}") from error
 
 
 def quote_finder(format: TextFormat) -> LineEnds:
-    """Return a :class:`LineEnds` that finds quotes instead of line ends."""
+    """Return a :class:`LineEnds` that finds quotes instead of line endings."""
     return _line_ends(format.encoding, '"')
 
 
 def lines_backwards(
     read: Callable[[int, int], bytes], start: int, end: int, ends: LineEnds
 ) -> Iterator[bytes]:
-    """Yield the lines from ``start`` to ``end`` in growing blocks, the last block first.
+    """Yield the lines from ``start`` to ``end`` in blocks of increasing size, last block first.
 
     Args:
-        read: returns the bytes between two positions.
+        read: returns the bytes between two offsets.
     """
     size = BACKWARDS_BYTES_MIN
     while end > start:
@@ -115,7 +118,7 @@ def lines_backwards(
 
 
 def has_unambiguous_line_end(format: TextFormat) -> bool:
-    """Whether the line end is never a part of another character."""
+    """Return whether the line terminator's bytes never occur inside another character."""
     ends = line_ends(format)
     if ends.encoding == "utf-8" or ends.encoding in WIDE_ENCODINGS:
         return True
@@ -134,6 +137,7 @@ def _line_ends(encoding: str, end: str) -> LineEnds:
     ):
         return LineEnds(end.encode("ascii"), name, is_stateful)
     mark = end.encode(name)
-    if len(mark) == 1 and len(bytes(range(256)).decode(name, "replace")) == 256:  # one byte each
+    # Check for a single-byte encoding, such as EBCDIC.
+    if len(mark) == 1 and len(bytes(range(256)).decode(name, "replace")) == 256:
         return LineEnds(mark, name, False)
     return LineEnds(end.encode("ascii"), name, True)

@@ -1,7 +1,8 @@
-"""Decodes a text into lines.
+"""Decodes a byte stream into lines.
 
-Text is read in pieces. The rest of a piece after its last line end is put before the next piece, so
-memory is limited by the piece and the longest line. C code decodes and splits whole pieces.
+The stream is read in chunks. The bytes after a chunk's last line ending are prepended to the next
+chunk, so memory use is bounded by the chunk size and the longest line. C code decodes and splits
+whole chunks.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from map_reduce.readers.text.line_endings import line_ends
 from map_reduce.util.native import lines_of, split_lines
 
 PieceAt = tuple[bytes, int]
-"""Bytes of a text, and how many bytes of the split were read up to their end."""
+"""A chunk of bytes, and the number of the split's bytes read up to the end of that chunk."""
 
 
 def decode_leniently(data: bytes, format: TextFormat) -> str:
-    """Decode some lines as their reader does, but replace the bytes that it would refuse."""
+    """Decode lines like the reader does, but replace invalid bytes instead of raising."""
     try:
         return data.decode(format.encoding, format.errors)
     except UnicodeError:
@@ -29,33 +30,34 @@ def decode_leniently(data: bytes, format: TextFormat) -> str:
 
 
 class Undecodable(NamedTuple):
-    """Replaces a line that is invalid in its encoding, or a record with an invalid form."""
+    """Marker for a bad record: a line that cannot be decoded, or a malformed record."""
 
     data: bytes | str
     reason: str
 
 
 def readable_text(line: str | Undecodable, encoding: str) -> str:
-    """Return the text of a line, with replacements for bytes that cannot be decoded."""
+    """Return a line as a string, with replacement characters for undecodable bytes."""
     data = line.data if isinstance(line, Undecodable) else line
     return data.decode(encoding, "replace") if isinstance(data, bytes) else data
 
 
 class Lines:
-    """The lines of one text, starting at some place in it.
+    r"""Decodes the lines of one text stream, starting at a given offset.
 
     Args:
         path: the file's path, for messages.
-        start: the position in the (unpacked) text of the first byte to read.
-        packed: whether the text was unpacked, for messages.
+        start: the offset of the first byte to read, after any decompression.
+        packed: whether the text was decompressed, for messages.
         keep_bad: return :class:`Undecodable` for lines that cannot be decoded, instead of raising.
-        is_sample: whether a job reads these lines again, and warns of their problems then.
+        is_sample: whether this is only a sample. The job reads the lines again, and issues any
+            warnings then.
 
     Attributes:
-        is_plain: whether it is UTF-8 with ``\\n`` as the only line end.
+        is_plain: whether the text is strict UTF-8 with ``\n`` as its line terminator.
 
     Raises:
-        InputEncodingError: there is no such encoding.
+        InputEncodingError: the encoding is unknown.
     """
 
     def __init__(
@@ -82,10 +84,10 @@ class Lines:
             self._decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
 
     def read(self, pieces: Iterable[PieceAt]) -> Iterator[tuple[list[Any], int]]:
-        """Yield lists of lines, each with how many bytes of the split were read up to there.
+        """Yield lists of lines, each with the number of the split's bytes read so far.
 
         Raises:
-            InputEncodingError: some bytes are not text in the encoding.
+            InputEncodingError: some bytes are invalid in the encoding.
         """
         for data, bytes_in in self.whole(pieces):
             lines = self.decoded(data)
@@ -93,7 +95,7 @@ class Lines:
                 yield lines, bytes_in
 
     def whole(self, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        """Yield the same bytes, cut after the last line end of each piece."""
+        """Yield the same bytes in chunks that end at line boundaries."""
         rest: list[bytes] = []
         bytes_in = 0
         for data, bytes_in in self._aligned(pieces):
@@ -107,12 +109,12 @@ class Lines:
             yield tail, bytes_in
 
     def _aligned(self, pieces: Iterable[PieceAt]) -> Iterable[PieceAt]:
-        """Yield pieces that end between characters, in encodings with several bytes for each."""
+        """Align the chunks to code units, for encodings such as UTF-16 and UTF-32."""
         width = len(self.ends.mark)
         return pieces if width == 1 else _cut_at_characters(pieces, width)
 
     def decoded(self, data: bytes) -> list[Any]:
-        """Decode the next bytes, which must be complete lines."""
+        """Decode the next chunk, which must consist of complete lines."""
         before = self._decoder.getstate() if self._decoder else None
         lines: list[Any]
         try:
@@ -133,7 +135,8 @@ class Lines:
             ended = data.endswith(self.ends.mark)
             return split_lines(self._decoder.decode(data, final=not ended))
         if self.format.rows.guesses_encoding:
-            from map_reduce.readers.text.cp1252 import find_contradiction  # late: only for CSV
+            # Imported lazily, because only CSV files need it.
+            from map_reduce.readers.text.cp1252 import find_contradiction
 
             if error := find_contradiction(data, self.format):
                 raise error
@@ -155,11 +158,11 @@ class Lines:
             return Undecodable(content, f"not {self.format.encoding}: {_describe_position(error)}")
 
     def skip_bytes(self, data: bytes | memoryview) -> None:
-        """Count bytes that other code has decoded."""
+        """Advance the offset past bytes that were decoded elsewhere."""
         self._offset += len(data)
 
     def undecodable(self, error: UnicodeError) -> InputError:
-        """The error to raise for a problem with decoding the next bytes."""
+        """Return the error to raise if the next chunk cannot be decoded."""
         encoding = self.format.encoding
         if not isinstance(error, UnicodeDecodeError):
             return InputEncodingError(f"{self.path} cannot be decoded as {encoding}: {error}")
@@ -179,10 +182,10 @@ class Lines:
 
 
 def bad_record(lines: Lines, number: int, data: str, reason: str) -> Undecodable:
-    """Replace a record that has an invalid form.
+    """Return the :class:`Undecodable` marker for a malformed record.
 
     Raises:
-        InputUnreadableError: if ``lines`` do not keep bad records.
+        InputUnreadableError: ``lines.keep_bad`` is not set.
     """
     if lines.keep_bad:
         return Undecodable(data, reason)

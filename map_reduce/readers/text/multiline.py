@@ -1,7 +1,7 @@
-"""Reads records of text that do not end with each line.
+"""Reads text records that can span several lines.
 
-A line itself, or the one before it, shows whether a record of several lines begins there. So a text
-can be cut at any line, and the cut moved to the next record.
+Whether a record starts at a line depends only on that line or the previous one. A file can
+therefore be split at any line, after which the boundary is moved to the next record.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from map_reduce.readers.text.lines import (
 
 
 class SeparatedRecords(RecordKind):
-    """The text between two separators, which replace line ends. Empty records are skipped."""
+    """Reads records that end with a custom separator instead of a newline. Skips empty records."""
 
     unit = "record"
 
@@ -56,7 +56,11 @@ class SeparatedRecords(RecordKind):
 
 
 class MultilineRecords(RecordKind):
-    """Lines up to the next one that begins a record, or to a separating line, which is in none."""
+    """Reads groups of lines as records.
+
+    A record ends before the next line that matches the start pattern, or at a separator line, which
+    belongs to no record.
+    """
 
     follows_lines = False
 
@@ -83,7 +87,8 @@ class MultilineRecords(RecordKind):
     def read(
         self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        pending: list[Any] = []  # lines of a record that can continue
+        # The lines of a record that might continue in the next batch.
+        pending: list[Any] = []
         first = bytes_in = 0
         for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
             keys: list[int] = []
@@ -119,7 +124,7 @@ class MultilineRecords(RecordKind):
         return size_bytes, skipped
 
     def _marks(self, lines: Lines, texts: list[Any]) -> list[int]:
-        """The positions of lines that begin or separate records."""
+        """Return the indexes of the lines that start or separate records."""
         match = self._match
         if lines.keep_bad:
             texts = [readable_text(text, lines.format.encoding) for text in texts]
@@ -133,7 +138,7 @@ class MultilineRecords(RecordKind):
         return self._match(text.removesuffix("\r")) is not None
 
     def _last_cut(self, lines: Lines, data: bytes) -> int | None:
-        """Where the last record in some lines begins, or None if none begins there."""
+        """Return the offset of the last record start in ``data``, or None if there is none."""
         end = len(data)
         while end:
             start = lines.ends.last(data, end - len(lines.ends.mark))
@@ -144,7 +149,10 @@ class MultilineRecords(RecordKind):
 
 
 def _join_lines(lines: list[Any]) -> Any:
-    """Join a record's lines without empty ones at its end. An invalid line replaces the record."""
+    """Join a record's lines, dropping trailing blank lines.
+
+    If a line is :class:`Undecodable`, return that marker instead of the record.
+    """
     try:
         text = "\n".join(lines)
     except TypeError:
