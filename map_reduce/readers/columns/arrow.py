@@ -78,17 +78,17 @@ def _describe_columns(batch: Any, wanted: WantedCells) -> tuple[Any, ...] | None
             return None
         if kind == cells.TEXT and not has_valid_texts(values):
             return None
-        least = _INT_MIN
-        most = len(values) - 1 if has_codes else _INT_MAX
+        minimum = _INT_MIN
+        maximum = len(values) - 1 if has_codes else _INT_MAX
         if unit := cells.TIME_UNITS.get(kind):
-            least = (datetime.datetime.min - cells.EPOCH) // unit
-            most = (datetime.datetime.max - cells.EPOCH) // unit
+            minimum = (datetime.datetime.min - cells.EPOCH) // unit
+            maximum = (datetime.datetime.max - cells.EPOCH) // unit
         valid, codes, _ = _list_buffers(column)
         buffers = valid, *_list_buffers(values)[1:], codes
         int_type = column.type.index_type if has_codes else column.type
         layout = _count_item_bytes(values.type), not types.is_unsigned_integer(int_type)
         code_bytes = _count_item_bytes(int_type) if has_codes else 0
-        descriptions.append((kind, *layout, least, most, column.offset, *buffers, code_bytes))
+        descriptions.append((kind, *layout, minimum, maximum, column.offset, *buffers, code_bytes))
     return tuple(descriptions)
 
 

@@ -189,10 +189,10 @@ class CellReader:
             if ",\n" in joined:
                 return None
             texts = joined[1:-1].replace(",", ".").split("\n")
-        make = _PLAIN_NUMBERS[kind]
+        convert = _PLAIN_NUMBERS[kind]
         if "\n\n" in joined:
-            return [make(text) if text else None for text in texts]
-        return list(map(make, texts))
+            return [convert(text) if text else None for text in texts]
+        return list(map(convert, texts))
 
 
 def encode_type(column: ColumnType) -> str:
@@ -207,7 +207,9 @@ def infer_type(name: str, texts: Iterable[str], mark: str, missing: Iterable[str
     cells = [text for text in texts if text.strip() not in absent]
     forms = (("int", mark), ("float", mark), ("date", ""), ("datetime", ""), ("datetime", ZONED))
     has_digits = re.search("[0-9]", "".join(cells))
-    for kind, form in forms if has_digits else (("bool", ""),) if cells else ():
+    if not cells:
+        return ColumnType(name, "str")
+    for kind, form in forms if has_digits else (("bool", ""),):
         reader = CellReader(column := ColumnType(name, kind, form), is_inferred=True)
         if type(reader.read_cell(cells[0])) is not Misfit and not reader.read(cells)[1]:
             return column

@@ -84,9 +84,10 @@ class CsvRows(RecordKind):
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         if format.rows.guesses_encoding and format.encoding != WINDOWS:
-            is_cut = len(first) >= DETECTION_BYTES
-            sample = first.rpartition(format.line_end.encode())[0] if is_cut else first
-            format = guess_encoding(b"" if start else sample, format)  # a mark is no guess
+            is_truncated = len(first) >= DETECTION_BYTES
+            sample = first.rpartition(format.line_end.encode())[0] if is_truncated else first
+            # A byte-order mark determines the encoding, so there is nothing to guess.
+            format = guess_encoding(b"" if start else sample, format)
         return detect_header(first, format, start, path)
 
     def unwrapped(
@@ -295,7 +296,7 @@ class CsvReader:
 
     def _parse_rows(self, texts: list[str], first: int) -> tuple[list[Any], Sequence[int]]:
         """Return each row (or its parse error), and the line count at the end of each row."""
-        has_faults = False
+        has_errors = False
         with long_fields():
             reader = self._reader(chain(texts, (END_SENTINEL,)), strict=True)
             try:
@@ -304,9 +305,10 @@ class CsvReader:
                 if len(parsed) == reader.line_num:
                     return parsed, range(1, len(parsed) + 1)
             except csv.Error as error:
-                has_faults = "end of data" not in str(error)  # the last row continues
-        ended = map(add, texts, repeat("\n"))
-        reader = self._reader(chain(ended, (END_SENTINEL,)))
+                # "End of data" only means that the last row continues in the next batch.
+                has_errors = "end of data" not in str(error)
+        terminated = map(add, texts, repeat("\n"))
+        reader = self._reader(chain(terminated, (END_SENTINEL,)))
         rows: list[Any] = []
         ends: list[int] = []
         with long_fields():
@@ -316,7 +318,7 @@ class CsvReader:
                     ends.append(reader.line_num)
             except csv.Error:
                 rows, ends = self._row_by_row(texts)
-        if has_faults:
+        if has_errors:
             for at, (start, end) in enumerate(pairwise([0, *ends[:-1]])):
                 if type(rows[at]) is list:
                     rows[at] = self._quote_error("\n".join(texts[start:end])) or rows[at]

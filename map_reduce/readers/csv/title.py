@@ -154,8 +154,8 @@ def _parse(sample: Sequence[str], separator: str, quoted: bool) -> list[_Row]:
     return rows
 
 
-def _most(answers: Iterable[bool]) -> bool:
-    listed = [*answers]
+def _most(conditions: Iterable[bool]) -> bool:
+    listed = [*conditions]
     return 2 * sum(listed) > len(listed)
 
 
@@ -207,8 +207,8 @@ def _find_names_below_preamble(rows: list[_Row]) -> Title:
             if _is_preamble(above, names, below):
                 return Title(names.line, 0, is_preamble=True)
             # If the header is the first overlong row, the error for that row includes the hint.
-            is_told = all(row.width == rows[0].width < len(names.cells) for row in above)
-            return Title(0, None if is_told or _is_repeated(names, below) else names.line)
+            is_reported = all(row.width == rows[0].width < len(names.cells) for row in above)
+            return Title(0, None if is_reported or _is_repeated(names, below) else names.line)
     return Title()
 
 

@@ -121,9 +121,9 @@ class TypedRows:
             if {*map(type, records)} == _DICT_ONLY:
                 yield numbers, self._convert(numbers, records), bytes_in
                 continue
-            places = [at for at, record in enumerate(records) if type(record) is dict]
-            rows = self._convert([numbers[at] for at in places], [records[at] for at in places])
-            for at, row in zip(places, rows, strict=True):
+            indexes = [at for at, record in enumerate(records) if type(record) is dict]
+            rows = self._convert([numbers[at] for at in indexes], [records[at] for at in indexes])
+            for at, row in zip(indexes, rows, strict=True):
                 records[at] = row
             yield numbers, records, bytes_in
 

@@ -87,10 +87,10 @@ class FileChoice:
         # there are no others.
         others = [name for name in self._unknown if self._has_table or not _format_of(name)]
         has_table = self._has_table or others != self._unknown
-        if doubtful := self._readmes + (others if has_table else []):
+        if suspicious := self._readmes + (others if has_table else []):
             warn(
                 f"files of {where} are read as records, although their names suggest another "
-                f"kind: {_listed(doubtful)}. {advice}",
+                f"kind: {_listed(suspicious)}. {advice}",
                 subject="files of another kind are read",
             )
 

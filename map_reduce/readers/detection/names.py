@@ -72,8 +72,8 @@ def is_archive_name(path: str) -> bool:
 
 def format_of_name(path: str) -> str:
     """Return the format that a file name such as ``a.csv.gz`` indicates, or ""."""
-    ending = _ENDING.search(path.lower())
-    return _FORMATS.get(ending[1], "") if ending else ""
+    extension = _ENDING.search(path.lower())
+    return _FORMATS.get(extension[1], "") if extension else ""
 
 
 def are_of_one_kind(paths: Iterable[str]) -> bool:

@@ -77,8 +77,8 @@ class Lines:
         self.is_sample = is_sample
         self._offset = start
         self._packed = packed
-        by_feeds = format.line_end == "\n"
-        self.is_plain = by_feeds and self.ends.encoding == "utf-8" and format.errors == "strict"
+        uses_lf = format.line_end == "\n"
+        self.is_plain = uses_lf and self.ends.encoding == "utf-8" and format.errors == "strict"
         self._decoder = None
         if self.ends.is_stateful:
             self._decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
@@ -132,8 +132,8 @@ class Lines:
         if self.is_plain:
             return lines_of(data)
         if self._decoder:
-            ended = data.endswith(self.ends.mark)
-            return split_lines(self._decoder.decode(data, final=not ended))
+            is_terminated = data.endswith(self.ends.mark)
+            return split_lines(self._decoder.decode(data, final=not is_terminated))
         if self.format.rows.guesses_encoding:
             # Imported lazily, because only CSV files need it.
             from map_reduce.readers.text.cp1252 import find_contradiction
