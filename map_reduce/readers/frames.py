@@ -27,7 +27,7 @@ _UNIFORM_OBJECTS = ("string", "bytes", "boolean", "empty")
 
 
 def is_frame(data: object) -> bool:
-    """Whether this object has columns and rows, and is not a single column."""
+    """Return whether ``data`` is a data frame, as opposed to a single column or another object."""
     return hasattr(data, "__arrow_c_stream__") and hasattr(data, "columns")
 
 

@@ -1,7 +1,7 @@
-"""Reads the rows of a sheet as records.
+"""Reads the rows of an Excel sheet as records.
 
-A workbook is first converted to a text with a line for each row, which is then cut, sent and
-cached like any other. A line is a JSON array of cells, or empty if its row is skipped.
+A workbook is first converted to text with one line per row, which is then split, sent and cached
+like any other text. Each line is a JSON array of cells, or is empty if its row is skipped.
 """
 
 from __future__ import annotations
@@ -27,16 +27,19 @@ if TYPE_CHECKING:
     from map_reduce.readers.excel.workbook_cells import NumberedRow
 
 SAMPLE_ROWS = 200
-"""How many rows with cells show where the table is."""
+"""Number of non-empty rows to sample in order to locate the table in a sheet."""
 
 PIECE_BYTES = 1 << 16
 
 LINES_RATIO_MAX = 1000
-"""How many times longer than the workbook its lines can be. Many cells can refer to one long text,
-and a line has a place for each empty cell."""
+"""Maximum ratio of the converted text's size to the workbook's size.
+
+The text can be far larger, because many cells can refer to one long shared string, and because
+empty cells take up space in each line.
+"""
 
 ALWAYS_WRITTEN_BYTES = 128 << 20
-"""Up to this length, any ratio is accepted."""
+"""Size of the converted text up to which the ratio limit does not apply."""
 
 _TIME_TYPES: dict[str, Callable[[Any], Any]] = {
     "date": datetime.date.fromisoformat,
@@ -47,7 +50,7 @@ _TIME_TYPES: dict[str, Callable[[Any], Any]] = {
 
 
 class SheetRows(RecordKind):
-    """The lines that were made from the rows of a sheet."""
+    """The reader for the JSON lines that a sheet's rows were converted to."""
 
     unit = "row"
 
@@ -67,7 +70,7 @@ class SheetRows(RecordKind):
 
 
 class Workbook(RecordKind):
-    """The rows of one sheet of a workbook."""
+    """The reader for Excel files, which converts one sheet to JSON lines."""
 
     unit = "row"
     is_text = False
@@ -89,10 +92,10 @@ class Workbook(RecordKind):
 
 
 class _SheetText(ConvertedText):
-    """The lines of a sheet.
+    """A sheet converted to JSON lines.
 
     Attributes:
-        columns: the names of the columns, by their positions.
+        columns: the column names, keyed by position.
     """
 
     def __init__(self, sheet: Sheet, wanted: Rows, path: str, size_bytes: int) -> None:
@@ -169,15 +172,16 @@ def _filled_columns(row: dict[int, Any]) -> set[int]:
 
 
 def _count_title_rows(sample: list[NumberedRow]) -> int:
-    """Return how many of these rows stand above the names.
+    """Return the number of title rows above the header.
 
-    The names cover most columns of the table, and are text. A title fills few of them, or an empty
-    row sets it apart from a full row of text. Names of groups have gaps, and stand directly
-    above such a row, which has numbers below it.
+    The header consists of strings, and covers most of the table's columns. A title fills only a few
+    columns, or is separated from a full row of strings by an empty row. A row of group headings has
+    gaps, and is directly above a full row of strings that has numbers below it.
     """
     filled = [_filled_columns(row) for _, row in sample]
     wide = [columns for columns in filled if len(columns) > 1]
-    if len(wide) < 2:  # one column, perhaps with a remark beside it
+    # The sheet has a single column, possibly with a remark next to it.
+    if len(wide) < 2:
         return 0
     uses = Counter(chain.from_iterable(wide))
     most = max(uses.values())
@@ -201,7 +205,7 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
 
 
 def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
-    """Refuse to skip the first ``titles`` rows if they can be data, or warn of a doubt."""
+    """Raise an error if the first ``titles`` rows could be data, or warn if that is uncertain."""
     rows = sample[: titles + 1 + ROWS_COMPARED]
     columns = sorted(set().union(*(_filled_columns(row) for _, row in rows)))
     texts = [
@@ -225,7 +229,7 @@ def _check_title(sample: list[NumberedRow], titles: int, where: str) -> None:
 
 
 def _name_columns(names: dict[int, Any], below: list[NumberedRow]) -> dict[int, str]:
-    """Return the names of the columns that have a name or cells, by their positions."""
+    """Return the names of all columns that have a header or any cells, keyed by position."""
     used = _filled_columns(names).union(*(_filled_columns(row) for _, row in below))
     return name_columns({at: str(names.get(at, "")) for at in sorted(used)})
 

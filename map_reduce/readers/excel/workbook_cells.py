@@ -1,7 +1,7 @@
-"""Turns the XML of a workbook's sheets into values, with openpyxl's rules for dates and formulas.
+"""Parses the XML of a workbook's sheets into values, using openpyxl's date and formula rules.
 
-The reader of openpyxl is not used. It has no bound on memory, and it deletes ``x005F_`` from shared
-strings, after which an escape cannot be told from text that looks like one.
+openpyxl's own reader is not used. Its memory use is unbounded, and it deletes ``x005F_`` from
+shared strings, which makes an escape sequence indistinguishable from text that looks like one.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from map_reduce.readers.excel.iso_times import read_iso_time
 from map_reduce.readers.excel.workbook_parts import TEXT_BYTES_MAX, WorkbookParts
 
 ROWS_MAX = 1 << 22
-"""Four times as many as Excel has, because some programs write more."""
+"""Maximum number of rows per sheet: four times Excel's limit, which some programs exceed."""
 
 COLUMNS_MAX = 18_278
-"""The column ZZZ."""
+"""Maximum number of columns per sheet, which corresponds to column ZZZ."""
 
 SHARED_STRINGS_BYTES_MAX = 1 << 30
 
 _FORMULA_CHARACTERS_MAX = 8192
-"""As in Excel."""
+"""Maximum length of a formula, which is the same as in Excel."""
 
 _EXACT_INT_MAX = 1 << 53
 
@@ -39,11 +39,11 @@ _ESCAPE = re.compile(
 )
 
 NumberedRow = tuple[int, dict[int, Any]]
-"""The position of a row, and its values by the positions of their columns. Both count from 0."""
+"""A row's index, and its values keyed by column index. Both indexes are zero-based."""
 
 
 def unescape(text: str) -> str:
-    """Replace each escape such as ``_x000D_`` by its character. Half a surrogate pair stays."""
+    """Decode escape sequences such as ``_x000D_``. Lone surrogates stay escaped."""
     return _ESCAPE.sub(_character, text) if "_x" in text else text
 
 
@@ -52,10 +52,10 @@ def _character(escape: re.Match[str]) -> str:
 
 
 class WorkbookCells:
-    """The cells of a workbook. Raises as :class:`WorkbookParts`.
+    """Reads the cells of a workbook. Raises the same errors as :class:`WorkbookParts`.
 
     Attributes:
-        sheets: the name of each sheet, and whether it is visible, by the name of its part.
+        sheets: maps each sheet's part name to its display name and whether it is visible.
     """
 
     def __init__(self, parts: WorkbookParts) -> None:
@@ -77,13 +77,14 @@ class WorkbookCells:
         self._time_kinds = self._read_time_kinds(by_kind.get("styles", "xl/styles.xml"))
 
     def rows(self, sheet: str) -> Iterator[NumberedRow]:
-        """Yield the rows that have values, from the part with this name."""
+        """Yield the non-empty rows of the sheet whose part name is ``sheet``."""
         formulas = _Formulas(self._parts)
         number = column = -1
         row: dict[int, Any] = {}
         saved = ""
         characters = 0
-        runs: list[str] = []  # a text has one for each change of its font
+        # A rich-text string consists of several runs, one for each font change.
+        runs: list[str] = []
         formula: tuple[dict[str, str], str] | None = None
         for parent, tag, attributes, text in self._parts.elements(sheet):
             if tag == "v":
@@ -111,7 +112,8 @@ class WorkbookCells:
                         f"a row has more than {COLUMNS_MAX:,} columns or {TEXT_BYTES_MAX:,} "
                         "characters"
                     )
-            elif tag == "t" and parent != "rPh":  # that would be a guide to pronunciation
+            # An rPh element contains a pronunciation guide, which is not part of the value.
+            elif tag == "t" and parent != "rPh":
                 runs.append(unescape(text))
             elif tag == "f" and parent == "c":
                 formula = attributes, text
@@ -126,7 +128,11 @@ class WorkbookCells:
                 characters = 0
 
     def _value(self, saved: str, kind: str, style: str | None) -> Any:
-        """Excel has one type for all numbers, and one for dates and times."""
+        """Convert a cell's stored string to a Python value.
+
+        Excel has a single type for all numbers, and a single type for dates and times, so the
+        Python type depends on the value and on its style.
+        """
         if kind == "s":
             return self._strings[int(saved)]
         if kind == "b":
@@ -149,7 +155,7 @@ class WorkbookCells:
         return value.date() if is_midnight and time_kind == "date" else value
 
     def _read_strings(self, part: str) -> Iterator[str]:
-        """Yield the texts to which the cells of all sheets refer by number."""
+        """Yield the shared strings, which cells in all sheets refer to by index."""
         if self._parts.size_bytes(part) > SHARED_STRINGS_BYTES_MAX:
             raise self._parts.too_large(
                 f"its shared strings unpack to more than {SHARED_STRINGS_BYTES_MAX >> 20:,} MiB"
@@ -163,7 +169,7 @@ class WorkbookCells:
                 runs.clear()
 
     def _read_time_kinds(self, part: str) -> dict[int, str]:
-        """Return :func:`_time_kind` for the positions of those styles that show times."""
+        """Map the index of each date or time style to its :func:`_time_kind`."""
         formats = dict(numbers.BUILTIN_FORMATS)
         styles: list[int] = []
         for parent, tag, attributes, _ in self._parts.elements(part) if part in self._parts else ():
@@ -176,7 +182,7 @@ class WorkbookCells:
 
 
 class _Formulas:
-    """The formulas of a sheet. A shared formula is written out only in its first cell."""
+    """Resolves a sheet's formulas. A shared formula's text is stored only in its first cell."""
 
     def __init__(self, parts: WorkbookParts) -> None:
         self._parts = parts
@@ -204,8 +210,9 @@ def _column_of(letters: str) -> int:
 
 
 def _time_kind(format: str) -> str:
-    """Return "date", "time", "datetime" or "timedelta" for a format of numbers, or ""."""
-    format = format[:255]  # as in Excel; the search in a long one is slow
+    """Classify a number format as "date", "time", "datetime" or "timedelta"; otherwise ""."""
+    # Apply Excel's length limit, because searching a long format string is slow.
+    format = format[:255]
     if not numbers.is_date_format(format):
         return ""
     if numbers.is_timedelta_format(format):

@@ -1,9 +1,9 @@
-"""Unpacks the XML files of a workbook, its *parts*, within limits.
+"""Extracts a workbook's XML files (its *parts*), with limits that guard against zip bombs.
 
-A workbook is a zip archive, so a small file can unpack to a thousand times its size. The sizes in
-the archive's directory are checked before anything is unpacked. A false size does no harm: a part
-is read in small pieces, and ``zipfile`` stops at the size that was declared. No tree of elements is
-built, so a part takes only the memory of what its reader keeps.
+A workbook is a zip archive, so a small file can expand to a thousand times its size. The sizes in
+the archive's directory are checked before anything is decompressed. A forged size is harmless,
+because parts are read in small chunks and ``zipfile`` stops at the declared size. No element tree
+is built, so a part uses only as much memory as its reader retains.
 """
 
 from __future__ import annotations
@@ -17,37 +17,40 @@ from xml.parsers import expat
 from map_reduce.errors import InputUnreadableError
 
 UNPACKED_RATIO_MAX = 100
-"""Workbooks that spreadsheets save unpack to about 5 to 30 times their size."""
+"""Maximum compression ratio. Workbooks saved by spreadsheet programs have about 5 to 30."""
 
 ALWAYS_UNPACKED_BYTES = 64 << 20
-"""Up to this size, any ratio is accepted."""
+"""Decompressed size up to which the ratio limit does not apply."""
 
 TAGS_PER_BYTE_MAX = 16
-"""Tags take the time and the memory. Spreadsheets save about one or two for each packed byte."""
+"""Maximum number of XML tags per compressed byte.
+
+Tags dominate the time and memory of parsing. Real workbooks have about one or two per byte.
+"""
 
 ALWAYS_READ_TAGS = 1 << 20
 
 TEXT_BYTES_MAX = 4 << 20
-"""The longest text or tag. A cell of Excel has at most 32,767 characters."""
+"""Maximum size of a string or tag. An Excel cell holds at most 32,767 characters."""
 
 DEPTH_MAX = 100
 
 _PIECE_BYTES = 1 << 13
-"""The elements of a piece exist at the same time, so a larger one makes reading slower."""
+"""Read size for XML. Larger chunks are slower, because all their elements are alive together."""
 
 Element = tuple[str, str, dict[str, str], str]
-"""The name of its parent, and its own name, attributes and text. Names have no prefixes."""
+"""An XML element as ``(parent name, name, attributes, text)``, without namespace prefixes."""
 
 
 class WorkbookParts:
-    """The parts of the workbook with these bytes. The case of their names does not matter.
+    """The XML parts of an in-memory workbook. Part names are case-insensitive.
 
     Attributes:
-        bytes_max: how much this workbook may unpack to.
+        bytes_max: the maximum decompressed size for this workbook.
 
     Raises (also from the methods):
-        InputUnreadableError: the workbook is beyond a limit.
-        Exception: it is damaged; ``zipfile`` and ``expat`` have many kinds.
+        InputUnreadableError: the workbook exceeds a limit.
+        Exception: the workbook is corrupt. ``zipfile`` and ``expat`` raise many exception types.
     """
 
     def __init__(self, data: bytes, path: str) -> None:
@@ -64,15 +67,17 @@ class WorkbookParts:
         return self._parts[name.lower()].file_size if name in self else 0
 
     def too_large(self, problem: str) -> InputUnreadableError:
-        """Return the error for a workbook that is beyond a limit."""
+        """Return the error for a workbook that exceeds a limit."""
         return InputUnreadableError(
             f"{self._path!r} exceeds the limit for workbooks: {problem}. If you trust the file, "
             "open it in a spreadsheet, and save the sheet as CSV"
         )
 
     def related(self, name: str) -> dict[str, tuple[str, str]]:
-        """Return the kind and name of each part that a part refers to, by the reference's id. The
-        name "" stands for the whole file."""
+        """Return the type and name of each part that a part refers to, keyed by relationship ID.
+
+        The name "" stands for the workbook file as a whole.
+        """
         folder, file = posixpath.split(name)
         listing = posixpath.join(folder, "_rels", f"{file}.rels")
         related = {}
@@ -83,9 +88,10 @@ class WorkbookParts:
         return related
 
     def elements(self, name: str) -> Iterator[Element]:
-        """Yield the elements of a part, each after those that it contains."""
+        """Yield the XML elements of a part, children before their parents."""
         part = self._parts[name.lower()]
         self._check_size(part.file_size, part.compress_size)
+        # zipfile decompresses the other methods without limiting the output size.
         if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise ValueError(f"{name} is not compressed with deflate")  # others unpack all at once
         self._check_tags(part)
@@ -106,7 +112,7 @@ class WorkbookParts:
         yield from ended
 
     def _check_tags(self, part: zipfile.ZipInfo) -> None:
-        """Counting them is a hundred times as fast as parsing them."""
+        """Reject a part with too many tags. Counting tags is 100 times faster than parsing them."""
         tags_max = max(ALWAYS_READ_TAGS, TAGS_PER_BYTE_MAX * part.compress_size)
         if part.file_size > len("<a>") * tags_max:
             with self._archive.open(part) as file:
@@ -115,7 +121,7 @@ class WorkbookParts:
                     raise self.too_large(f"{part.filename} has more than {tags_max:,} XML tags")
 
     def _check_size(self, unpacked_bytes: int, packed_bytes: int) -> int:
-        """Return the maximum size that ``packed_bytes`` may unpack to."""
+        """Check the compression ratio, and return the maximum allowed decompressed size."""
         bytes_max = max(ALWAYS_UNPACKED_BYTES, UNPACKED_RATIO_MAX * packed_bytes)
         if unpacked_bytes > bytes_max:
             raise self.too_large(
@@ -126,7 +132,7 @@ class WorkbookParts:
 
 
 def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
-    """Return a parser, and the list to which it adds the elements that have ended."""
+    """Return an XML parser, and the list to which it appends completed elements."""
     ended: list[Element] = []
     opened: list[tuple[str, dict[str, str]]] = [("", {})]
     text: list[str] = []
@@ -143,7 +149,8 @@ def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
         text.clear()
 
     def refuse_doctype(*_: object) -> None:
-        raise ValueError("its XML has a DOCTYPE")  # whose entities could multiply the text
+        # A DOCTYPE could declare entities that expand to a huge amount of text.
+        raise ValueError("its XML has a DOCTYPE")
 
     parser = expat.ParserCreate()
     parser.buffer_text = True

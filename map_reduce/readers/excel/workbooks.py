@@ -1,4 +1,4 @@
-"""Opens an Excel workbook, and chooses the sheet to read."""
+"""Opens an Excel workbook and selects the sheet to read."""
 
 from __future__ import annotations
 
@@ -17,23 +17,24 @@ if TYPE_CHECKING:
 _OLD_OFFICE_MAGIC = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
 
 _COVER_ROWS_MAX = 5
-"""A sheet with so few rows, of one cell each, is taken for a cover."""
+"""Maximum number of single-cell rows for a sheet to be treated as a cover page."""
 
 
 class Sheet:
-    """One sheet of the workbook with these bytes.
+    """One sheet of an in-memory workbook.
 
     Args:
-        wanted: its name, "/" and its position, or "" for the first visible one with a table.
+        wanted: the sheet's name, "/" followed by its index, or "" for the first visible sheet that
+            contains a table.
 
     Attributes:
-        name: its name.
+        name: the sheet's name.
         others: the names of the other visible sheets.
-        parts: the files in the workbook.
+        parts: the XML files in the workbook.
 
     Raises:
-        InputUnreadableError: the file is no workbook, is beyond a limit or has no such sheet, or
-            openpyxl is missing.
+        InputUnreadableError: the file is not a workbook, exceeds a limit or has no such sheet, or
+            openpyxl is not installed.
     """
 
     def __init__(self, data: bytes, path: str, wanted: str) -> None:
@@ -61,7 +62,7 @@ class Sheet:
         self.others = [names[part] for part in visible if part != self._part]
 
     def rows(self) -> Iterator[NumberedRow]:
-        """Yield the rows that have values."""
+        """Yield the sheet's non-empty rows."""
         with _reporting_damage(self._path):
             yield from self._cells.rows(self._part)
 
@@ -85,7 +86,8 @@ def _reporting_damage(path: str) -> Iterator[None]:
         yield
     except (MapReduceError, MemoryError):
         raise
-    except Exception as error:  # of zipfile, of the XML parser, or of a value that makes no sense
+    except Exception as error:
+        # The error can come from zipfile, the XML parser, or the conversion of an invalid value.
         raise InputUnreadableError(
             f"{path!r} is damaged, or not an Excel workbook ({type(error).__name__}: "
             f"{shortened(str(error), 200)}); open it in a spreadsheet, and save it as .xlsx"
@@ -93,7 +95,7 @@ def _reporting_damage(path: str) -> Iterator[None]:
 
 
 def _find_sheet(names: list[str], wanted: str, path: str) -> int:
-    """Return the position of a sheet."""
+    """Return the index of the sheet that ``wanted`` selects by name or position."""
     if wanted.startswith("/"):
         if int(wanted[1:]) < len(names):
             return int(wanted[1:])
@@ -109,7 +111,7 @@ def _find_sheet(names: list[str], wanted: str, path: str) -> int:
 
 
 def _choose_sheet(cells: WorkbookCells, sheets: list[str]) -> str:
-    """Return the first sheet with a table; else the first with any cells."""
+    """Return the first sheet that contains a table, or else the first non-empty sheet."""
     with_cells = []
     for sheet in sheets if len(sheets) > 1 else ():
         widths = [len(row) for _, row in islice(cells.rows(sheet), _COVER_ROWS_MAX + 1)]

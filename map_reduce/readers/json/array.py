@@ -1,12 +1,12 @@
-"""Converts one long JSON array to a line for each item, piece by piece.
+"""Incrementally converts a large JSON array to one line per item.
 
-The end of an item of a JSON array can be found only by reading everything before it. So each worker
-searches a large array from its beginning. That takes little time compared to mapping the items.
+The end of an array item can only be found by reading everything before it, so each worker scans a
+large array from its start. That is fast compared to mapping the items.
 
-Many items are checked at once: the text from an item's beginning up to a bracket or comma consists
-of complete items if it is valid JSON in its own brackets. If that fails, as at the end of an array
-or if the text is valid only for Python's parser, items are read one by one. Strings in JSON never
-contain a raw line end, so an item can be put on one line.
+Items are validated in bulk: the text from the start of an item up to a bracket or comma consists of
+complete items if it is valid JSON when wrapped in brackets. If that fails, for example at the end
+of the array or if only Python's parser accepts the text, items are parsed one by one. JSON strings
+never contain raw line breaks, so any item can be put on a single line.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ ITEM_CHARACTERS_MAX = 256 << 20
 
 
 CUT_OFF_CHARACTERS = 64
-"""An error this close to the end of the text may disappear when more is read."""
+"""A parse error within this distance of the buffer's end might be due to truncated input."""
 
 
 EXCERPT_CHARACTERS = 100
-"""How much of an item is enough for a message."""
+"""Number of characters of an item to extract for an error message."""
 
 
 TRIES = 8
-"""How many places are tried as the end of many items."""
+"""Maximum number of candidate end positions to try when validating items in bulk."""
 
 
 _CLOSING_BRACKETS = {"{": "}", "[": "]"}
@@ -41,17 +41,17 @@ _SPACE = re.compile(r"[ \t\n\r]*")
 
 
 REST_OF_NUMBER = re.compile(r"[-+.eE\d]*")
-"""A text that was read up to ``1.`` or ``1e`` has only a part of the number."""
+"""Matches characters that can continue a number, such as one truncated to ``1.`` or ``1e``."""
 
 
 LINE_ENDS = str.maketrans("\r\n", "  ")
 
 
 class ArrayParser:
-    """The text of an array that was read but not yet returned as items.
+    """An incremental parser that buffers a JSON array's text until its items are complete.
 
     Attributes:
-        failure: the reason why no more items follow.
+        failure: the error that stopped parsing, if any.
     """
 
     def __init__(self, path: str) -> None:
@@ -59,19 +59,21 @@ class ArrayParser:
         self._path = path
         self._parts: list[str] = []
         self._length = self._parsed_length = 0
-        self._awaited = ""  # the text cannot be complete without it
+        # A character that must be received before the pending item can be complete.
+        self._awaited = ""
         self._count = 0
         self._decode = json.JSONDecoder().raw_decode
         self._split = json_decoder(list[msgspec.Raw]).decode
-        self._expected = "["  # then "first", ",", "item" after a comma, and "end"
+        # The parser state: "[", then "first", "," or "item" (after a comma), and finally "end".
+        self._expected = "["
 
     @property
     def rest(self) -> str | None:
-        """The text after the array, once its end is reached."""
+        """The text after the array, or None if the array has not ended yet."""
         return "".join(self._parts) if self._expected == "end" else None
 
     def items(self, more: str, is_last: bool) -> list[str]:
-        """Add text. Returns the items that are now complete, as lines."""
+        """Feed more text to the parser, and return the newly completed items as lines."""
         self._parts.append(more)
         self._length += len(more)
         if self._awaited in more:
@@ -82,7 +84,8 @@ class ArrayParser:
             else min(2 * self._parsed_length, ITEM_CHARACTERS_MAX)
         )
         if self._length < wanted and not is_last:
-            return []  # so that a long item is not parsed again for each piece
+            # Wait for more text, so that a long item is not parsed again for every chunk.
+            return []
         text = "".join(self._parts)
         self._parts.clear()
         item_texts: list[str] = []
@@ -99,7 +102,7 @@ class ArrayParser:
         return item_texts
 
     def _take_items(self, text: str, item_texts: list[str], is_last: bool) -> int:
-        """Add the complete items to ``item_texts``. Returns where the rest begins."""
+        """Append the complete items to ``item_texts``, and return the offset of the remainder."""
         at = self._find_start(text, 0)
         if at < len(text) and self._expected != "end" and (batch := self._take_batch(text, at)):
             lines, end = batch
@@ -119,7 +122,7 @@ class ArrayParser:
         return at
 
     def _take_batch(self, text: str, at: int) -> tuple[str, int] | None:
-        """The lines of many items from this one on, and where the last of them ends."""
+        """Parse items in bulk from offset ``at``. Return their lines and end offset, or None."""
         character = _CLOSING_BRACKETS.get(text[at], ",")
         end = len(text)
         for _ in range(TRIES):
@@ -140,7 +143,7 @@ class ArrayParser:
         return None
 
     def _find_start(self, text: str, at: int) -> int:
-        """The start of the next item, or the end of the array or the text."""
+        """Return the offset of the next item, or of the end of the array or buffer."""
         while (at := _SPACE.match(text, at).end()) < len(text):  # type: ignore[union-attr]
             character = text[at]
             if self._expected == "[":
@@ -160,7 +163,7 @@ class ArrayParser:
         return at
 
     def _find_end(self, text: str, at: int, is_last: bool) -> int:
-        """The end of an item, or 0 if it is not in the text read so far."""
+        """Return the end offset of the item at ``at``, or 0 if the item is still incomplete."""
         try:
             _, end = self._decode(text, at)
         except json.JSONDecodeError as error:

@@ -1,9 +1,9 @@
-"""Finds the items in a JSON text, and converts them to a line each, piece by piece.
+"""Finds the items in a JSON document, and incrementally converts each to one line.
 
 =========================  ================================================================
 ``[…]``                    the items of the array
-``{"results": […]}``       those of the named array; else of the only array that has objects
-                           or arrays; else of the only array
+``{"results": […]}``       the items of the named array, or else of the only array that
+                           contains objects or arrays, or else of the only array
 ``{"a": 1}``               the object itself, if it has no array
 ``{…}{…}``                 each of the values
 =========================  ================================================================
@@ -30,7 +30,7 @@ from map_reduce.readers.record_kind import ConvertedText
 from map_reduce.readers.text.lines import Lines, PieceAt
 
 LOOK_AHEAD_CHARACTERS = 1 << 20
-"""An object that is longer than this is not expected to be the first of many."""
+"""Maximum length of an object for it to be considered the first of several top-level values."""
 
 BATCH_CHARACTERS = 1 << 16
 
@@ -40,16 +40,16 @@ _decode = json.JSONDecoder().raw_decode
 
 
 class JsonItems(ConvertedText):
-    """The items of a JSON text as lines in UTF-8. Only the encoding of ``lines`` is used.
+    """The items of a JSON document, as UTF-8 lines. Only the encoding of ``lines`` is used.
 
     Args:
-        array: the keys that lead to the array, joined by dots; "" if it is not named.
-        are_values: whether the outermost values are the items, whatever they contain.
+        array: the dotted key path of the array, or "" to detect the array.
+        are_values: whether the top-level values are the items, regardless of their contents.
 
-    Raises (while it is read):
-        InputEncodingError: some bytes are not text in this encoding.
-        InputUnreadableError: the text is invalid from some item on, or it is not clear which array
-            is meant.
+    Raises (during iteration):
+        InputEncodingError: some bytes are invalid in the encoding.
+        InputUnreadableError: the JSON is invalid from some item onward, or the choice of array is
+            ambiguous.
     """
 
     def __init__(
@@ -61,7 +61,8 @@ class JsonItems(ConvertedText):
         self._array = array
         self._are_values = are_values
         self._chosen: str | None = None
-        self._others: dict[str, str] = {}  # the texts of arrays that were passed, by their keys
+        # The JSON text of each skipped array, by key path.
+        self._others: dict[str, str] = {}
 
     def __iter__(self) -> Iterator[PieceAt]:
         for lines in self._lines():
@@ -78,7 +79,8 @@ class JsonItems(ConvertedText):
             yield from text.array_lines()
         elif first == "{":
             yield from self._object_items()
-            while self._array and text.peek() == "{":  # such as pages of a web service
+            # More objects can follow, such as the pages of a web API's response.
+            while self._array and text.peek() == "{":
                 self._chosen = None
                 self._others = {}
                 yield from self._object_items()
@@ -109,7 +111,8 @@ class JsonItems(ConvertedText):
                     lines = []
                     length = 0
         except InputUnreadableError:
-            yield "".join(lines)  # the values before the damage
+            # Yield the values that precede the error before raising it.
+            yield "".join(lines)
             raise
         yield "".join(lines)
 
@@ -136,8 +139,10 @@ class JsonItems(ConvertedText):
             yield "".join(passed).translate(LINE_ENDS) + "\n"
 
     def _search_object(self, prefix: str, passed: list[str]) -> Iterator[str]:
-        """Read an object, and yield the lines of the wanted array in it. All other text is added
-        to ``passed``."""
+        """Parse an object, and yield the items of the target array in it as lines.
+
+        All other text is appended to ``passed``.
+        """
         text = self._text
         passed.append(text.expect("{"))
         is_first = True
@@ -162,7 +167,8 @@ class JsonItems(ConvertedText):
                 yield from text.array_lines()
             elif self._array:
                 self._others[key] = ""
-                for _ in text.array_lines():  # it may not fit in memory
+                # Skip the array incrementally, because it might not fit in memory.
+                for _ in text.array_lines():
                     pass
             else:
                 self._others[key] = text.value()
@@ -184,10 +190,10 @@ class JsonItems(ConvertedText):
 
 
 class _JsonText:
-    """A position in a text that is decoded as far as needed.
+    """A cursor in a JSON document, which is decoded on demand.
 
     Attributes:
-        bytes_in: how many bytes of the split were read.
+        bytes_in: the number of the split's bytes read so far.
     """
 
     def __init__(self, lines: Lines, pieces: Iterable[PieceAt]) -> None:
@@ -210,7 +216,7 @@ class _JsonText:
                 yield text
 
     def _read_more(self) -> bool:
-        """Double the text after the position, so that a long value is parsed only a few times."""
+        """Double the buffered text, so that a long value is parsed only a few times."""
         parts = [self._text[self._at :]]
         length = 0
         for part in self._parts:
@@ -222,10 +228,11 @@ class _JsonText:
         return length > 0
 
     def peek(self, after: int = 0) -> str:
-        """Return the next character that is not a space, or "" at the end.
+        """Return the next non-whitespace character, or "" at the end of the input.
 
         Args:
-            after: look behind this many characters, and keep the position.
+            after: the number of characters to skip first. If it is nonzero, the cursor does not
+                move.
         """
         while True:
             at = _SPACE.match(self._text, self._at + after).end()  # type: ignore[union-attr]
@@ -236,14 +243,14 @@ class _JsonText:
                 return ""
 
     def expect(self, character: str) -> str:
-        """Pass this character."""
+        """Consume the given character, or raise an error if a different character is next."""
         if self.peek() != character:
             raise self._error(f"Expecting {character!r}")
         self._at += 1
         return character
 
     def value(self) -> str:
-        """Pass the value at the position, and return its text."""
+        """Consume the next JSON value, and return its text."""
         length = self._measure_value(ITEM_CHARACTERS_MAX)
         if not length:
             raise self._error(f"a value does not end within {ITEM_CHARACTERS_MAX} characters")
@@ -251,12 +258,12 @@ class _JsonText:
         return self._text[self._at - length : self._at]
 
     def has_several_values(self) -> bool:
-        """Whether the value at the position is short, and another one follows."""
+        """Return whether the next value is short and is followed by another object or array."""
         length = self._measure_value(LOOK_AHEAD_CHARACTERS)
         return bool(length) and self.peek(after=length) in ("{", "[")
 
     def _measure_value(self, length_max: int) -> int:
-        """Return the length of the value at the position; 0 if it is too long."""
+        """Return the length of the next value, or 0 if it is too long."""
         while True:
             try:
                 _, end = _decode(self._text, self._at)
@@ -278,7 +285,7 @@ class _JsonText:
                     return length
 
     def array_lines(self) -> Iterator[str]:
-        """Pass the array at the position, and yield its items as lines."""
+        """Consume the array at the cursor, and yield its items as lines."""
         array = ArrayParser(self._path)
         first = self._text[self._at :]
         self._text = ""
@@ -293,7 +300,7 @@ class _JsonText:
                 return
 
     def excerpt(self) -> str:
-        """Return the text at the position, for a message."""
+        """Return an excerpt of the text at the cursor, for an error message."""
         return shortened(self._text[self._at : self._at + 100])
 
     def _error(self, reason: str) -> InputUnreadableError:
@@ -302,8 +309,10 @@ class _JsonText:
 
 
 def has_values_without_lines(beginning: str) -> bool:
-    """Whether a text begins with an object over several lines, or with several on one line, and is
-    not JSON lines whose first one is damaged."""
+    """Return whether a file starts with a multi-line object, or with several objects on one line.
+
+    JSON Lines whose first line is merely corrupt does not count.
+    """
     text = beginning.lstrip(" \t\r\n\ufeff\x1e")
     if not text.startswith("{"):
         return False

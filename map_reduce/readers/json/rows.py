@@ -1,6 +1,6 @@
 """Reads JSON values as records.
 
-Each value is in a line. The items of an array are first converted to lines (``documents.py``).
+Each line contains one value. The items of an array are first converted to lines (``documents.py``).
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from map_reduce.readers.record_kind import NumberedRecords, RecordKind
 from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable, bad_record
 
 _IGNORED_PREFIXES = "\ufeff\x1e\0"
-"""What can precede a value: byte-order marks in joined files, signs of JSON text sequences, and the
-zeros that a log has after a crash, or if it was emptied while a program wrote to it."""
+"""Characters that are ignored before a JSON value.
+
+They are byte-order marks in concatenated files, the record separator of JSON text sequences, and
+the null bytes that a log contains after a crash, or after it was truncated while being written.
+"""
 
 
 _BLANK_CHARACTERS = " \t\r\n\x1a" + _IGNORED_PREFIXES
-"""A line with only these is empty. Windows' copy command writes 0x1A after joined files."""
+"""Characters that a blank line can contain. Windows' ``copy`` appends 0x1A to joined files."""
 
 _ONE_PER_LINE_ADVICE = (
     "If it has several values, put each on its own line, for example with jq -c . FILE; "
@@ -34,14 +37,15 @@ _DECODING_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 
 
 class JsonLine(RecordKind):
-    """A JSON value in each line that is not empty."""
+    """The reader for JSON Lines, which parses one value from each non-empty line."""
 
     def begin(
         self, first: bytes, format: TextFormat, start: int, path: str
     ) -> tuple[TextFormat, int, int]:
         text = first[start:].decode(format.encoding, "replace")
         if self.rows.kind == "json" and not _parse_all([text.partition("\n")[0]]):
-            from map_reduce.readers.json.documents import has_values_without_lines  # seldom needed
+            # Imported lazily, because it is rarely needed.
+            from map_reduce.readers.json.documents import has_values_without_lines
 
             if has_values_without_lines(text):
                 rows = msgspec.structs.replace(format.rows, kind="values")
@@ -54,7 +58,8 @@ class JsonLine(RecordKind):
         batches = self._read(lines, pieces, first_line)
         if not self.rows.partitions:
             return batches
-        from map_reduce.readers.named_partitions import add_partitions  # late: few jobs need it
+        # Imported lazily, because few jobs use partitions.
+        from map_reduce.readers.named_partitions import add_partitions
 
         return add_partitions(lines, batches)
 
@@ -63,7 +68,8 @@ class JsonLine(RecordKind):
     ) -> Iterator[NumberedRecords]:
         for data, bytes_in in lines.whole(pieces):
             numbers: Sequence[int]
-            if lines.is_plain and (values := _parse_all(io.BytesIO(data))):  # no str for a line
+            # Fast path: parse the bytes directly, without creating a string for each line.
+            if lines.is_plain and (values := _parse_all(io.BytesIO(data))):
                 lines.skip_bytes(data)
                 numbers = range(number, number + len(values))
                 count = len(values)
@@ -76,13 +82,13 @@ class JsonLine(RecordKind):
 
 
 class JsonItem(JsonLine):
-    """A line that was made from an item of a JSON array."""
+    """The reader for lines that were converted from the items of a JSON array."""
 
     unit = "item"
 
 
 class ArrayItems(JsonItem):
-    """The items of a JSON array, or JSON values that do not each have a line."""
+    """The reader for a JSON array's items, or for JSON values that are not one per line."""
 
     is_cut = False
     is_scanned = True
@@ -90,7 +96,8 @@ class ArrayItems(JsonItem):
     def unwrapped(
         self, lines: Lines, pieces: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        from map_reduce.readers.json.documents import JsonItems  # late: few jobs need it
+        # Imported lazily, because few jobs read JSON arrays.
+        from map_reduce.readers.json.documents import JsonItems
 
         items = JsonItems(lines, pieces, self.rows.part, are_values=self.rows.kind == "values")
         rows = Rows("items", partitions=self.rows.partitions)
@@ -98,7 +105,7 @@ class ArrayItems(JsonItem):
 
 
 def _parse_all(lines: Iterable[bytes | str]) -> list[Any]:
-    """Return the values of lines of UTF-8; none if a line is empty, unusual or invalid."""
+    """Parse UTF-8 lines in bulk. Return [] if any line is empty, non-standard or invalid."""
     try:
         return [*map(_decode, lines)]
     except _DECODING_ERRORS:
@@ -106,7 +113,7 @@ def _parse_all(lines: Iterable[bytes | str]) -> list[Any]:
 
 
 def _parse_each(lines: Lines, first: int, texts: list[Any]) -> tuple[Sequence[int], list[Any]]:
-    """Return the numbers and values of the lines that are not empty."""
+    """Parse the non-empty lines one by one, and return their line numbers and values."""
     numbers = []
     values = []
     for number, text in enumerate(texts, first):
@@ -122,8 +129,9 @@ def _parse_each(lines: Lines, first: int, texts: list[Any]) -> tuple[Sequence[in
 
 
 def _parse_leniently(lines: Lines, number: int, text: str) -> Any:
-    """Parse with Python's json module, which also accepts NaN and halves of emojis."""
-    import json  # late: few jobs need it
+    """Parse a line with Python's json module, which also accepts NaN and lone surrogates."""
+    # Imported lazily, because few jobs need it.
+    import json
 
     try:
         return json.loads(text.lstrip(_IGNORED_PREFIXES))

@@ -1,7 +1,7 @@
-"""Opens the members of a zip or tar archive, one after another.
+"""Iterates over the members of a zip or tar archive.
 
-A member is a name and a stream, or None for a link or a device. Folders are no members.
-The libraries are imported when they are first needed.
+Each member is a pair of a name and a stream. The stream is None for a link or a device, and folders
+are omitted. ``zipfile`` and ``tarfile`` are imported on first use.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from map_reduce.errors import InputUnreadableError
 from map_reduce.util.user_warnings import warn
 
 _ENCRYPTED = 1
-"""The flag of an encrypted member in a zip archive."""
+"""The zip flag bit that marks an encrypted member."""
 
 
 _OFFICE_MEMBERS = {"[Content_Types].xml", "META-INF/manifest.xml"}
@@ -46,7 +46,7 @@ def _zip_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 class _ZipMember:
-    """A file in a zip archive, opened by the first read. So if that fails, others can be read."""
+    """A zip member that is opened on the first read, so that a failure does not affect the rest."""
 
     def __init__(self, archive: Any, member: Any, path: str) -> None:
         self._archive = archive
@@ -69,7 +69,8 @@ class _ZipMember:
         except NotImplementedError as error:
             import zipfile
 
-            names: Any = zipfile  # its type hints do not have them
+            # The type stubs do not declare compressor_names.
+            names: Any = zipfile
             method = self._member.compress_type
             raise InputUnreadableError(
                 f"{self._name!r} is compressed with {names.compressor_names.get(method, method)}, "
@@ -80,10 +81,11 @@ class _ZipMember:
 def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
     import tarfile
 
-    errors: Any = tarfile  # its type hints do not have all of them
+    # The type stubs do not declare all of tarfile's exception classes.
+    errors: Any = tarfile
 
     class _TarMember(tarfile.TarInfo):
-        """Python's own takes a damaged header after the first file for the archive's end."""
+        """Raises on a corrupt header, which ``tarfile`` would treat as the end of the archive."""
 
         @classmethod
         def fromtarfile(cls, archive: tarfile.TarFile) -> Any:
@@ -92,7 +94,8 @@ def _tar_members(source: Any, path: str) -> Iterator[tuple[str, Any]]:
             except (errors.InvalidHeaderError, errors.TruncatedHeaderError) as error:
                 raise tarfile.ReadError(str(error)) from error
             except errors.EmptyHeaderError:
-                if archive.offset:  # some programs write no end, so it cannot be an error
+                # Some programs write no end-of-archive marker, so this is only a warning.
+                if archive.offset:
                     warn(
                         f"{path!r} has no end-of-archive marker: if it was cut off, files are "
                         "missing. Check that it is complete",

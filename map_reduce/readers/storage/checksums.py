@@ -1,4 +1,4 @@
-"""Hashes the bytes of a local file, and checks later that they are still the same."""
+"""Hashes the contents of a local file, and later verifies that they are unchanged."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from map_reduce.readers.storage.local import OpenFile, changed_error, open_file
 from map_reduce.system.files import changed_at_ns, file_identity
 
 READ_BYTES = 1 << 18
-"""Size of each read: it fits a processor's cache, and has whole characters of UTF-16 and UTF-32."""
+"""Size of each read. It fits in the CPU cache, and is aligned to UTF-16 and UTF-32 code units."""
 
 
 def hash_bytes(data: bytes) -> bytes:
-    """Return the digest of some input. Most processors have instructions for SHA-256."""
+    """Return a truncated SHA-256 digest. Most CPUs accelerate SHA-256 in hardware."""
     return hashlib.sha256(data).digest()[:DIGEST_BYTES]
 
 
 def hash_range(
     file: OpenFile, start: int, end: int, inspect: Callable[[bytes], object] = len
 ) -> bytes:
-    """Return :func:`hash_bytes` of a part of a file. ``inspect`` is called with each piece.
+    """Return :func:`hash_bytes` for a byte range of a file, calling ``inspect`` with each chunk.
 
     Raises:
         InputChangedError: the file ends before ``end``.
-        OSError: it cannot be read.
+        OSError: the file cannot be read.
     """
     digest = hashlib.sha256()
     for position in range(start, end, READ_BYTES):
@@ -44,9 +44,10 @@ def hash_range(
 
 
 def is_unchanged(stamp: ContentStamp) -> bool:
-    """Whether a file still has the bytes of a stamp; it may have grown. False if it is unreadable.
+    """Return whether a file's stamped byte range is unchanged. The file may have grown.
 
-    The bytes are read only if the file's status does not prove that.
+    The bytes are read only if the file's metadata does not prove that they are unchanged. An
+    unreadable file counts as changed.
     """
     try:
         with open_file(stamp.path) as file:
@@ -55,5 +56,6 @@ def is_unchanged(stamp: ContentStamp) -> bool:
             if stamp.changed_ns and found == (stamp.changed_ns, stamp.inode):
                 return True
             return hash_range(file, stamp.start, stamp.end) == stamp.digest
-    except (InputError, OSError, ValueError):  # a null character in the path
+    except (InputError, OSError, ValueError):
+        # A null character in the path causes ValueError.
         return False

@@ -1,9 +1,10 @@
-"""Unpacks a file that is compressed or an archive, which is called a *packed* file here.
+"""Detects and opens compressed files and archives.
 
-The packing is detected from the file's first bytes, not from its name. A compressed file contains
-one text (``decompressors.py``), an archive one for each of its members (``archives.py``). The
-reader of a split unpacks nested packings too: ``logs.tar.gz`` is an archive in a gzip file, whose
-members can be gzip files.
+A file's *packing* is its compression or archive format, such as "gzip" or "tar". It is detected
+from the file's first bytes rather than its name. A compressed file contains one stream
+(``decompressors.py``), and an archive contains one per member (``archives.py``). The split reader
+also handles nesting: ``logs.tar.gz`` is an archive inside a gzip file, and its members can be gzip
+files.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from map_reduce.readers.storage.decompressors import DECOMPRESSORS
 from map_reduce.readers.storage.streams import DeferredErrorStream, PushbackStream, Stream
 
 HEAD_BYTES = 512
-"""How many bytes from a file's beginning show how it is packed."""
+"""Number of leading bytes needed to detect a file's compression or archive format."""
 
 
 _MAGIC = (
     (b"\x1f\x8b\x08", "gzip"),
     (b"BZh", "bz2"),
     (b"\xfd7zXZ\0", "xz"),
-    (b"]\0\0", "xz"),  # the older .lzma
+    (b"]\0\0", "xz"),  # the legacy .lzma format
     (b"\x28\xb5\x2f\xfd", "zstd"),
     (b"\x04\x22\x4d\x18", "lz4"),
     (b"PK\x03\x04", "zip"),
@@ -64,10 +65,11 @@ _FIRST_BYTES = {magic[0] for magic, *_ in (*_MAGIC, *_BINARY_FORMATS)}
 
 
 def detect_packing(head: bytes, path: str) -> str:
-    """How a file with these first bytes is packed, or "" for text.
+    """Return the compression or archive format that a file's first bytes show, or "" for text.
 
     Raises:
-        InputUnreadableError: the file has no lines; the error says what it is, and what to do.
+        InputUnreadableError: the file has a known binary format. The error names it, and gives a
+            hint.
     """
     if head and head[0] in _FIRST_BYTES:
         for magic, description, advice in _BINARY_FORMATS:
@@ -79,8 +81,9 @@ def detect_packing(head: bytes, path: str) -> str:
 
 
 def detect_archive_packing(head: bytes, path: str) -> str:
-    """Like :func:`detect_packing`, for a file that must be an archive, perhaps a compressed one."""
-    if head.startswith(bytes(HEAD_BYTES)):  # a tar archive without members
+    """Like :func:`detect_packing`, for a file that must be a (possibly compressed) archive."""
+    # An empty tar archive consists only of null bytes.
+    if head.startswith(bytes(HEAD_BYTES)):
         return "tar"
     if packing := _find_packing(head):
         return packing
@@ -99,17 +102,17 @@ def _find_packing(head: bytes) -> str:
 
 
 def decompress(source: Any, packing: str, path: str) -> Stream:
-    """Return the text in a compressed file, which ``source`` reads from its beginning.
+    """Return a stream of the decompressed data. ``source`` must be at the start of the file.
 
     Raises:
-        InputUnreadableError: the file is damaged, or a library for it is not installed. Reading the
-            text can raise it too.
+        InputUnreadableError: the file is corrupt, or the required library is not installed. Reading
+            from the stream can raise this error too.
     """
     return _UnpackedStream(DECOMPRESSORS[packing](source, path), _DamageReporter(path, packing))
 
 
 def has_members(source: Stream, path: str) -> bool:
-    """Return whether a file is an archive, perhaps a compressed one. False if it is damaged."""
+    """Return whether a file is a (possibly compressed) archive. Return False if it is corrupt."""
     try:
         head = source.read(HEAD_BYTES)
         packing = detect_packing(head, path)
@@ -122,11 +125,13 @@ def has_members(source: Stream, path: str) -> bool:
 
 
 def open_members(source: Any, packing: str, path: str) -> Iterator[tuple[str, Stream | None]]:
-    """Yield the name and the bytes of each member of an archive; None for those of a link. Read
-    each before the next one. Raises as :func:`decompress`.
+    """Yield the name and stream of each archive member. The stream is None for a link.
+
+    The caller must finish reading each stream before it requests the next member. Raises the same
+    errors as :func:`decompress`.
 
     Args:
-        source: the archive, from its beginning. For a zip archive it must support ``seek``.
+        source: the archive, positioned at its start. For a zip archive, it must support ``seek``.
     """
     members = ARCHIVE_READERS[packing](source, path)
     reporter = _DamageReporter(path, packing)
@@ -136,7 +141,7 @@ def open_members(source: Any, packing: str, path: str) -> Iterator[tuple[str, St
 
 
 class _DamageReporter:
-    """Calls unpacking code, and names the file in errors about damage."""
+    """Calls decompression code, and translates its exceptions into errors that name the file."""
 
     def __init__(self, path: str, packing: str) -> None:
         self._path = path
@@ -152,16 +157,19 @@ class _DamageReporter:
                 f"{self._path!r} is compressed in a way that Python does not support: {error}; "
                 "unpack it, and pass its files"
             ) from error
-        except Exception as error:  # each library has its own kinds
+        except Exception as error:
+            # Each decompression library raises its own exception types.
             if isinstance(error, OSError) and error.errno:
-                raise  # an error of the disk, not of the archive
+                # This is an I/O error rather than corruption.
+                raise
             if self._packing == "zstd" and "not enough memory" in str(error):
                 reason = InputUnreadableError(
                     f"there is not enough memory to decompress {self._path!r}. A Zstandard file "
                     "with a long window needs up to 2 GiB; allow more memory, or compress it "
                     "again without --long"
                 )
-                # An InputError could be skipped as a bad record. A failed task shows the cause.
+                # Raise MemoryError, because an InputError could be skipped as a bad record. The
+                # failed task still reports the cause.
                 raise MemoryError(str(reason)) from reason
             raise InputUnreadableError(
                 f"{self._path!r} is a damaged {self._packing} file: {error}"
@@ -169,7 +177,8 @@ class _DamageReporter:
 
 
 class _UnpackedStream:
-    """An unpacked text. If there is damage, everything before it can be read."""
+    """A decompressed stream. If the data is corrupt, everything before the error is still
+    readable."""
 
     def __init__(self, stream: Any, reporter: _DamageReporter) -> None:
         self._stream = DeferredErrorStream(stream) if hasattr(stream, "read1") else stream

@@ -1,7 +1,7 @@
-"""Writes and deletes files of a store on a condition.
+"""Conditional writes and deletes for files in a remote store.
 
-A store that does not accept a condition gets the request again without it. All functions repeat
-their requests, and raise what the library of the store raises.
+If a store does not support a condition, the request is sent again without it. All functions retry
+their requests, and propagate the exceptions of the store's library.
 """
 
 from __future__ import annotations
@@ -19,15 +19,19 @@ from map_reduce.readers.storage.store import RemoteStore, S3Store
 THREADS = 8
 
 KEYS_MAX = 1000
-"""The most files that S3 deletes with one request."""
+"""Maximum number of files that S3 deletes in one request."""
 
 _NOT_ACCEPTED = (400, 403, 405, 501)
-"""The answers to a feature that a store lacks. S3 answers ``If-Match`` with 403 if the user may not
-read."""
+"""HTTP statuses with which a store rejects an unsupported feature.
+
+S3 also responds to ``If-Match`` with 403 if the user has no read permission.
+"""
 
 
 def write_if(store: RemoteStore, key: str, data: bytes, version: str | None) -> str:
-    """Write a file if it has this version, or for None if it is missing. Return its new version.
+    """Write a file if its current version is ``version``, and return the new version.
+
+    If ``version`` is None, the file must not exist yet.
 
     Raises:
         FileExistsError: the condition does not hold.
@@ -35,23 +39,26 @@ def write_if(store: RemoteStore, key: str, data: bytes, version: str | None) -> 
     write = partial(store.call, "pipe_file", key, data)
     if isinstance(store, S3Store):
         return strong_version(_send_if_version(write, version))
+    # Older versions of fsspec have no ``mode`` argument.
     if version is None and "mode" in inspect.signature(store.files.pipe_file).parameters:
-        write(mode="create")  # older versions of fsspec lack it
+        write(mode="create")
     else:
         write()
     return ""
 
 
 def delete_if(store: RemoteStore, key: str, version: str | None) -> None:
-    """Delete a file, in S3 only if it has the given version. Raises as :func:`write_if`."""
-    with contextlib.suppress(FileNotFoundError):  # the first answer can have been lost
+    """Delete a file; on S3, only if it has the given version. Raises like :func:`write_if`."""
+    # An earlier try might have deleted the file, even though its response was lost.
+    with contextlib.suppress(FileNotFoundError):
         if version and isinstance(store, S3Store):
             bucket, name, _ = store.files.split_path(key)
             send = partial(store.call, "call_s3", "delete_object", Bucket=bucket, Key=name)
             try:
                 _send_if_version(send, version)
             except FileExistsError:
-                # SeaweedFS fails the condition for a missing file too. This call tells them apart.
+                # SeaweedFS also fails the condition if the file is missing. In that case, this call
+                # raises FileNotFoundError.
                 store.call("call_s3", "head_object", Bucket=bucket, Key=name)
                 raise
         else:
@@ -63,12 +70,16 @@ def _send_if_version(send: Callable[..., Any], version: str | None) -> Any:
         return send_if(send, IfNoneMatch="*")
     try:
         return send_if(send, IfMatch=f'"{version}"')
-    except FileExistsError:  # some stores compare an ETag without its quotes
+    except FileExistsError:
+        # Some stores compare ETags without their quotes.
         return send_if(send, IfMatch=version)
 
 
 def send_if(send: Callable[..., Any], **condition: Any) -> Any:
-    """Return the answer to a request with a condition. Raises as :func:`write_if`."""
+    """Send a conditional request, and resend it unconditionally if the store rejects the feature.
+
+    Returns the response. Raises the same errors as :func:`write_if`.
+    """
     with if_accepted():
         return send(**condition)
     return send()  # type: ignore[unreachable]
@@ -76,7 +87,10 @@ def send_if(send: Callable[..., Any], **condition: Any) -> Any:
 
 @contextlib.contextmanager
 def if_accepted() -> Iterator[None]:
-    """Leave the block if S3 lacks or forbids its request. Raises as :func:`write_if`."""
+    """Suppress the error if S3 does not support, or forbids, a request in the ``with`` block.
+
+    Raises FileExistsError if the request's condition does not hold.
+    """
     try:
         yield
     except OSError as error:
@@ -94,9 +108,9 @@ def delete(
     check: Callable[[], object] = bool,
     versions: Mapping[str, str] = {},
 ) -> None:
-    """Delete files, if they exist and have their ``versions``. Raises as :func:`write_if`.
+    """Delete the files that exist and match their ``versions``. Raises like :func:`write_if`.
 
-    ``check`` is called before each batch, and can raise an error.
+    ``check`` is called before each batch, and can raise an exception to abort.
     """
     for start in range(0, len(keys), KEYS_MAX):
         check()
@@ -107,14 +121,19 @@ def delete(
 
 
 def _delete_together(store: RemoteStore, versions: Mapping[str, str | None]) -> bool:
-    """Return whether one request has deleted all files. The ``rm`` of s3fs ignores failures."""
-    from botocore.exceptions import ParamValidationError  # an old botocore knows no ETag here
+    """Delete files with a single request, and return whether all were deleted.
+
+    The ``rm`` method of s3fs is not used, because it ignores failures.
+    """
+    # Old versions of botocore raise this error for the ETag parameter.
+    from botocore.exceptions import ParamValidationError
 
     objects = []
     for key, version in versions.items():
         bucket, name, _ = store.files.split_path(key)
         objects.append({"Key": name, "ETag": version} if version else {"Key": name})
-    # If the store fails the whole request for an ETag, single deletes also try it with quotes.
+    # If an ETag fails the whole request, the caller falls back to individual deletes, which also
+    # try the ETag in quotes.
     with contextlib.suppress(ParamValidationError, FileExistsError), if_accepted():
         answer = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
         return not answer.get("Errors")

@@ -1,4 +1,4 @@
-"""Keeps the connections to remote stores, and limits the time of each request on them."""
+"""Caches connections to remote stores, and applies a timeout to each request."""
 
 from __future__ import annotations
 
@@ -29,11 +29,12 @@ def decode_options(storage: Storage) -> dict[str, Any]:
 
 
 class PendingRequest(Generic[T]):
-    """A request that was sent to a store, and whose answer can be awaited.
+    """An in-flight request to a remote store, whose response can be awaited.
 
     Args:
-        seconds: the time limit for its answer; by default time_limits.ANSWER_S_MAX.
-        progress: whenever this returns something else, the time begins again.
+        seconds: the response timeout. The default is ``timeouts.ANSWER_S_MAX``.
+        progress: a function whose value is checked when the timeout expires. If the value has
+            changed, the timeout restarts.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class PendingRequest(Generic[T]):
         self._until_s = time.monotonic() + self._seconds
 
     def wait(self) -> T:
-        """Return the answer. Raises TimeoutError, and what the store's library raises."""
+        """Wait for the response. Raises TimeoutError, or any exception from the store's library."""
         while not wait([self._answer], max(0, self._until_s - time.monotonic())).done:
             if (now := self._progress()) == self._seen:
                 self.cancel()
@@ -57,11 +58,11 @@ class PendingRequest(Generic[T]):
 
 
 class StoreConnections:
-    """The file systems of fsspec that are connected to one store.
+    """A pool of fsspec file systems that are connected to one store.
 
-    Those with coroutines need only one. Others may wait for a server forever, and may not be safe
-    for threads. So each of their calls has a thread and a file system of its own, which are left
-    behind if there is no answer in time.
+    An async file system needs only one instance. Synchronous file systems can block forever, and
+    might not be thread-safe. Each call therefore gets its own thread and exclusive use of an
+    instance, and both are abandoned if the call times out.
     """
 
     def __init__(self, connect: Callable[[], Any]) -> None:
@@ -70,7 +71,7 @@ class StoreConnections:
         self.first = PendingRequest(self.call(lambda files: files)).wait()
 
     def call(self, use: Callable[[Any], T]) -> Future[T]:
-        """Call ``use`` with a file system that nothing else uses now."""
+        """Call ``use`` in a new thread, with a file system that is not currently in use."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
@@ -81,7 +82,8 @@ class StoreConnections:
                 except IndexError:
                     files = self._connect()
                 result = use(files)
-                self._idle.append(files)  # after an error its connection may be useless
+                # Reuse the file system only on success, because an error can break its connection.
+                self._idle.append(files)
                 future.set_result(result)
             except BaseException as error:  # noqa: BLE001  raised by wait()
                 future.set_exception(as_builtin_error(error))
@@ -91,7 +93,7 @@ class StoreConnections:
 
 
 def connections_for(scheme: str, address: str, storage: Storage) -> StoreConnections:
-    """Return the connections to the store of an address; they are kept for the next call."""
+    """Return the connections to a URL's store. They are cached for later calls."""
     file_system_type = file_system_class(scheme)
     options = {**file_system_type._get_kwargs_from_urls(address), **decode_options(storage)}
     environment_hash = hash(frozenset(os.environ.items()))
@@ -102,13 +104,16 @@ def connections_for(scheme: str, address: str, storage: Storage) -> StoreConnect
 def _cached_connections(
     scheme: str, encoded: bytes, process: int, environment_hash: int
 ) -> StoreConnections:
-    """Connect to a store. The last two arguments are only keys of the cache: a forked process, or
-    one with a changed environment, gets new connections."""
+    """Connect to a store, and cache the result.
+
+    The last two arguments only serve as cache keys, so that a forked process or a changed
+    environment gets new connections.
+    """
     return StoreConnections(functools.partial(connect_file_system, scheme, encoded))
 
 
 def connect_file_system(scheme: str, encoded: bytes) -> Any:
-    """Create a file system from its options as JSON, with our time limits."""
+    """Create an fsspec file system from JSON-encoded options, and apply our timeouts."""
     options = msgspec.json.decode(encoded)
     if scheme in SCHEMES:
         return open_file_system(scheme, options, (timeouts.CONNECT_S_MAX, timeouts.ANSWER_S_MAX))
@@ -119,7 +124,7 @@ def connect_file_system(scheme: str, encoded: bytes) -> Any:
             None, sock_connect=timeouts.CONNECT_S_MAX, sock_read=timeouts.ANSWER_S_MAX
         )
         user_kwargs = options.get("client_kwargs", {})
-        # Headers of the session would also be sent to the other servers that redirects lead to.
+        # Pass headers per request, because session headers would also be sent to redirect targets.
         headers = dict(user_kwargs.pop("headers", None) or {}) | options.get("headers", {})
         options["client_kwargs"] = {"timeout": timeout, "auto_decompress": False, **user_kwargs}
         options["headers"] = {"Accept-Encoding": "identity", **headers}
@@ -127,6 +132,6 @@ def connect_file_system(scheme: str, encoded: bytes) -> Any:
 
 
 def disconnect() -> None:
-    """Close the connections that are kept for the next file."""
+    """Close all cached connections to remote stores."""
     _cached_connections.cache_clear()
     file_system_class.cache_clear()

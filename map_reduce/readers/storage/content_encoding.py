@@ -1,6 +1,6 @@
-"""Undoes the compression that a store or a web server declares as ``Content-Encoding``.
+"""Decodes the compression that a store or web server declares in ``Content-Encoding``.
 
-That compression belongs to the transport, so ``map`` must never see it.
+That compression is a detail of the transport, so ``map`` must never see it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from map_reduce.readers.storage.compressed_files import decompress
 from map_reduce.readers.storage.streams import Stream
 
 PIECE_BYTES = 1 << 18
-"""How much is read or decoded at a time."""
+"""Number of bytes to read or decode at a time."""
 
 _ENCODINGS = {"gzip", "deflate", "zstd", "br", "compress"}
 _MAGIC = {"gzip": b"\x1f\x8b", "zstd": b"\x28\xb5\x2f\xfd"}
@@ -22,19 +22,19 @@ _ENDINGS = {"gzip": (".gz", ".tgz"), "zstd": (".zst",), "br": (".br",), "compres
 
 
 def parse_encodings(header: str | None) -> tuple[str, ...]:
-    """Return the compressions in a header, in the order in which they were applied.
+    """Return the compression formats in a ``Content-Encoding`` header, in the order applied.
 
-    Other words, such as ``identity`` and ``aws-chunked``, do not change the bytes.
+    Other tokens, such as ``identity`` and ``aws-chunked``, do not change the bytes.
     """
     names = (name.strip().lower().removeprefix("x-") for name in (header or "").split(","))
     return tuple(name for name in names if name in _ENCODINGS)
 
 
 def needs_decoding(encodings: tuple[str, ...], name: str, *, is_text: bool) -> bool:
-    """Whether the bytes of a file must be decoded before its reader gets them.
+    """Return whether a file's ``Content-Encoding`` must be decoded before the file is read.
 
-    Readers of text recognise gzip and zstd themselves. Some servers declare the compression of a
-    file like ``a.gz``, whose own bytes are the compressed ones.
+    Text readers detect gzip and zstd themselves. Some servers also declare an encoding for a file
+    such as ``a.gz``, whose actual contents are the compressed bytes.
     """
     if is_text:
         return not _MAGIC.keys() >= set(encodings)
@@ -44,7 +44,7 @@ def needs_decoding(encodings: tuple[str, ...], name: str, *, is_text: bool) -> b
 
 
 def decode_content(source: Stream, encodings: tuple[str, ...], name: str) -> Iterator[bytes]:
-    """Yield the decoded bytes in pieces. Raises InputUnreadableError if that is not possible."""
+    """Yield the decoded data in chunks. Raises InputUnreadableError if decoding fails."""
     pieces: Iterator[bytes] = iter(lambda: source.read(PIECE_BYTES), b"")
     for encoding in reversed(encodings):
         pieces = _decode_once(pieces, encoding, name)
@@ -55,7 +55,8 @@ def _decode_once(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[
     first = next(pieces, b"")
     pieces = chain([first], pieces)
     if not first or not first.startswith(_MAGIC.get(encoding, b"")):
-        yield from pieces  # the store's library has decoded it, or the header is wrong
+        # Either the store's library has already decoded the data, or the header is wrong.
+        yield from pieces
     elif encoding in _MAGIC:
         stream = decompress(_PieceStream(pieces), encoding, name)
         while piece := stream.read(PIECE_BYTES):
@@ -90,7 +91,7 @@ def _inflate(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[b
 
 
 class _PieceStream:
-    """A stream of the bytes in some pieces."""
+    """A readable stream over an iterator of byte chunks."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = pieces

@@ -1,6 +1,6 @@
-"""Opens a compressed file as a stream of its original bytes.
+"""Opens a compressed file as a stream of decompressed bytes.
 
-The library for each compression is imported when it is first needed.
+The library for each compression format is imported on first use.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ def _open_gzip(source: Any, path: str) -> Any:
     if hasattr(source, "seek"):
         try:
             from isal import igzip
-        except ImportError:  # not available for all machines
+        except ImportError:
+            # isal is not available on all platforms.
             pass
         else:
             fast: Any = igzip.IGzipFile
@@ -33,9 +34,11 @@ def _open_gzip(source: Any, path: str) -> Any:
 
 
 class _FastGzip:
-    """Unpacks three times as fast as Python's own module. If there is damage, Python's module
-    continues from the same place, in small steps: it returns all but a few lines before the damage,
-    and describes it."""
+    """A gzip reader that uses isal, which is three times as fast as Python's ``gzip`` module.
+
+    If the data is corrupt, Python's module takes over at the same offset and reads in small steps.
+    That recovers all but a few lines before the corruption, and produces a descriptive error.
+    """
 
     def __init__(self, source: Any, fast: Any) -> None:
         self._source = source
@@ -81,20 +84,22 @@ def _open_zstd(source: Any, path: str) -> Any:
         zstd = import_zstd()
     except ImportError as error:
         raise _not_installed_error(path, "zstd") from error
-    window = zstd.DecompressionParameter.window_log_max  # by default, 128 MiB are the limit
+    # Raise the maximum window size from its default of 128 MiB.
+    window = zstd.DecompressionParameter.window_log_max
     return zstd.ZstdFile(source, options={window: window.bounds()[1]})
 
 
 def has_long_window(head: bytes) -> bool:
-    """Whether a reader of the Zstandard file with these first bytes needs more than 128 MiB.
+    """Return whether decompressing a Zstandard file needs over 128 MiB, given its first bytes.
 
-    The *window* is the recent text that a reader keeps in memory. A frame with a single segment
-    declares none, and the size of its content counts instead (RFC 8878, section 3.1.1.1).
+    The *window* is the recent output that a decompressor keeps in memory. A single-segment frame
+    declares no window, and its content size applies instead (RFC 8878, section 3.1.1.1).
     """
     descriptor, window = head[4:6].ljust(2, b"\0")
     if not descriptor & _SINGLE_SEGMENT:
         return window > (_USUAL_WINDOW_LOG_MAX - 10) << 3
-    start = 5 + (0, 1, 2, 4)[descriptor & 3]  # after the number of a dictionary
+    # The content size follows the dictionary ID, whose length varies.
+    start = 5 + (0, 1, 2, 4)[descriptor & 3]
     content_size = head[start : start + (1 << (descriptor >> 6))]
     return int.from_bytes(content_size, "little") > 1 << _USUAL_WINDOW_LOG_MAX
 

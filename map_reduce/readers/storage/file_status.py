@@ -1,7 +1,7 @@
-"""Describes the current state of a file in a remote store.
+"""Metadata and version identifiers for files in remote stores.
 
-A file is identified by its size and its *mark*: a checksum of its ETag, or of similar data from its
-store. Both are recorded at submission, and compared after each read.
+A file is identified by its size and its *mark*, which is a checksum of its ETag or similar
+metadata. Both are recorded at submission, and compared after each read.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ _CREDENTIALS = (
     *("aws_access_key_id", "aws_secret_access_key", "aws_session_token"),
     *("account_key", "sas_token", "client_secret"),
 )
-"""The options that give access to a file, but do not choose it. Headers can do both."""
+"""Options that grant access to a file but do not select it. Headers, which can do both, are
+excluded.
+"""
 
 
 _VERSION_FIELDS = (*_STRONG_FIELDS, "Last-Modified", "LastModified")
@@ -49,12 +51,16 @@ _TIME_FIELDS = (
 
 
 class StoredFile(NamedTuple):
-    """The current state of a file at an address. ``size`` is None if the store does not know it.
+    """Metadata of a remote file.
 
-    ``error``: why it cannot be read, although a name or pattern matches it.
-    ``encodings``: its ``Content-Encoding``, as far as known. ``redirect``: where a web server has
-    sent the request. ``is_listed``: the address is from a listing, not from the user.
-    ``version``: see :func:`strong_version`. ``modified_ns``: a web server's ``Last-Modified``.
+    Attributes:
+        size: the size in bytes, or None if the store does not know it.
+        error: the reason why the file cannot be read, although a name or pattern matches it.
+        encodings: the file's ``Content-Encoding``, if known.
+        redirect: the URL to which a web server redirected the request.
+        is_listed: whether the URL came from a listing rather than from the user.
+        version: see :func:`strong_version`.
+        modified_ns: a web server's ``Last-Modified`` time.
     """
 
     address: str
@@ -69,14 +75,15 @@ class StoredFile(NamedTuple):
     modified_ns: int = 0
 
     def is_encoded(self, format: TextFormat) -> bool:
-        """Whether it has to be fetched whole and decoded before it can be read in this format."""
+        """Return whether the file must be fully downloaded and decoded to be read in this
+        format."""
         return needs_decoding(self.encodings, self.address, is_text=get_record_kind(format).is_text)
 
 
 def status_from_info(address: str, info: Mapping[str, Any]) -> StoredFile:
-    """Describe a file by the data of its store."""
+    """Build a :class:`StoredFile` from the metadata that a store returned."""
     if encodings := parse_encodings(info.get("contentEncoding")):
-        # Google Cloud Storage lists the compressed size, but sends all of the decoded file.
+        # Google Cloud Storage reports the compressed size, but sends the whole decoded file.
         return StoredFile(
             address, None, version_checksum(info), in_ranges=False, encodings=encodings
         )
@@ -87,12 +94,12 @@ def status_from_info(address: str, info: Mapping[str, Any]) -> StoredFile:
 
 
 def status_from_listing(address: str, info: Mapping[str, Any]) -> StoredFile:
-    """Describe an entry of :meth:`RemoteStore.listing`."""
+    """Build a :class:`StoredFile` from an entry of :meth:`RemoteStore.listing`."""
     return status_from_info(address, info)._replace(is_listed=True)
 
 
 def storage_for(file: StoredFile, storage: Storage) -> Storage:
-    """Add the options that this file needs to those of the user."""
+    """Return the user's storage options, plus any options that this file needs."""
     is_s3 = file.address.partition("://")[0] in S3_SCHEMES
     if not (is_s3 and file.is_listed and s3.VERSION_MARK in file.address):
         return storage
@@ -101,9 +108,9 @@ def storage_for(file: StoredFile, storage: Storage) -> Storage:
 
 
 def strong_version(info: Mapping[str, Any]) -> str:
-    """Return a text that changes whenever the file's bytes do; "" if the store promises none.
+    """Return a string that changes whenever the file's contents do, or "" if the store has none.
 
-    Neither a weak ETag nor a time alone does. HDFS gives a file that is written again a new number.
+    A weak ETag or a timestamp alone is not sufficient. HDFS assigns a new ID to a rewritten file.
     """
     for name in (*_STRONG_FIELDS, *_HUGGING_FACE_FIELDS):
         if value := info.get(name):
@@ -114,11 +121,13 @@ def strong_version(info: Mapping[str, Any]) -> str:
 
 
 def version_digests(file: StoredFile, storage: Storage) -> tuple[bytes, bytes]:
-    """Return a digest that stands for the bytes of a file with a ``version``, and the one that
-    releases up to 0.6.0 gave it. They always differ, as those releases have cached refusals.
+    """Return the current and the legacy digest that identify the contents of a versioned file.
 
-    Different files can have the same ETag, so it covers all that selects the file, except for the
-    query of a redirect, which is usually a signature that differs each time.
+    The legacy digest is the one that releases up to 0.6.0 used. The two always differ, because
+    those releases also cached the outcome if a store rejected a request.
+
+    Different files can have the same ETag, so the digest covers everything that selects the file.
+    It omits a redirect's query string, which is usually a signature that differs for each request.
     """
     options = _without_credentials(decode_options(storage))
     options["client_kwargs"] = _without_credentials(options.get("client_kwargs") or {})
@@ -135,7 +144,7 @@ def _digest_version(file: StoredFile, options: object) -> bytes:
 
 
 def version_checksum(info: Mapping[str, Any]) -> int:
-    """Return the mark of a file, which changes with its contents; 0 if the store gives none."""
+    """Return a checksum of a file's ETag or similar metadata, or 0 if the store provides none."""
     from hashlib import blake2b
 
     for name in (*_VERSION_FIELDS, *_TIME_FIELDS, *_HUGGING_FACE_FIELDS):

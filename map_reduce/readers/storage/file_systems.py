@@ -1,4 +1,4 @@
-"""Creates the file system of fsspec for a scheme, with our corrections."""
+"""Creates the fsspec file system for a URL scheme, with our workarounds mixed in."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from map_reduce.readers.storage.hdfs import (
 )
 from map_reduce.util.redaction import S3_SCHEMES
 
-_Seconds = tuple[float, float]  # to connect, and to wait for an answer
+_Seconds = tuple[float, float]  # (connect timeout, read timeout)
 
 
 class _PlainCorrections:
-    """For a file system that has to open a file to read a range, such as that of Hugging Face."""
+    """A mixin for file systems that must open a file to read a range, such as Hugging Face's."""
 
     open: Any
 
     def cat_file(self, path: str, start: int = 0, end: int | None = None) -> bytes:
-        """Read a range, without the megabytes after it."""
+        """Read a byte range without reading megabytes ahead."""
         from fsspec.caching import ReadAheadCache
 
-        with self.open(path, "rb") as file:  # not all file systems accept cache_type
+        # Not all file systems accept cache_type, so disable read-ahead after opening.
+        with self.open(path, "rb") as file:
             if isinstance(getattr(file, "cache", None), ReadAheadCache):
                 file.cache.blocksize = 0
             if end is None:
@@ -39,11 +40,11 @@ def open_file_system(scheme: str, options: dict[str, Any], timeouts_s: _Seconds)
     """Connect to a file system.
 
     Args:
-        timeouts_s: the time limits of a connection and of an answer, if its client has none.
+        timeouts_s: the connect and read timeouts, for clients that have none of their own.
 
     Raises:
-        ImportError: its package is missing.
-        Exception: each client has its own errors.
+        ImportError: the file system's package is not installed.
+        Exception: each client raises its own exception types.
     """
     files = file_system_class(scheme)(**options, skip_instance_cache=True)
     if scheme == "webhdfs":
@@ -53,7 +54,7 @@ def open_file_system(scheme: str, options: dict[str, Any], timeouts_s: _Seconds)
 
 @functools.cache
 def file_system_class(scheme: str) -> Any:
-    """Return the class of fsspec for a scheme, with the corrections that it needs."""
+    """Return the fsspec class for a URL scheme, extended with any workarounds that it needs."""
     import fsspec
 
     base = fsspec.get_filesystem_class("s3" if scheme == "s3n" else scheme)

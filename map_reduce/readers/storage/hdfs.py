@@ -1,9 +1,9 @@
-"""Corrects the file systems of fsspec for HDFS, so that they behave like the others.
+"""Workarounds that make fsspec's HDFS file systems behave like the other file systems.
 
-Hadoop has three clients: the package hdfs-native, which needs no Java; Hadoop's own library
-libhdfs, by pyarrow; and the web interface WebHDFS. fsspec has a class for each. But these take a
-``?`` or ``#`` for the end of a path, read more than was asked for, or show files before they are
-complete. ``file_systems.py`` puts a class of this module before each of them.
+There are three HDFS clients: the hdfs-native package, which needs no Java; Hadoop's own libhdfs,
+through pyarrow; and the WebHDFS REST API. fsspec has a class for each. However, these classes treat
+``?`` or ``#`` as the end of a path, read more than was requested, or expose files before they are
+complete. ``file_systems.py`` combines each of them with a mixin from this module.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _FAST_FAILOVER = {
     "dfs.client.failover.max.attempts": "4",
     "dfs.client.failover.sleep.base.millis": "100",
 }
-"""hdfs-native would ask a server that is down for minutes; ``store.py`` repeats requests."""
+"""Settings that stop hdfs-native from retrying an unreachable server for minutes.
+
+``store.py`` does the retrying instead.
+"""
 
 
 _RPC_ERROR = re.compile(r'RPCError\("[^"]*", "(.*?)(?:\\n.*)?"\)$', re.DOTALL)
@@ -33,7 +36,7 @@ SCHEMES = (*NATIVE_SCHEMES, "webhdfs")
 
 
 class _FileSystem(Protocol):
-    """The methods of a file system of fsspec that are needed to write a file."""
+    """The methods of an fsspec file system that are needed to write a file."""
 
     def open(self, path: str, mode: str) -> Any: ...
 
@@ -43,7 +46,7 @@ class _FileSystem(Protocol):
 
 
 class _CommonCorrections:
-    """The corrections that all three clients need."""
+    """Workarounds that all three HDFS clients need."""
 
     @classmethod
     def _strip_protocol(cls, path: str) -> str:
@@ -58,7 +61,7 @@ class _CommonCorrections:
 
 
 class NativeCorrections(_CommonCorrections):
-    """The corrections for hdfs-native. All options are settings of Hadoop."""
+    """Workarounds for hdfs-native. All options are passed on as Hadoop settings."""
 
     def __init__(self, host: str = "", port: int | None = None, **options: Any) -> None:
         if "user" in options:
@@ -69,7 +72,8 @@ class NativeCorrections(_CommonCorrections):
         settings = _FAST_FAILOVER | {name: str(value) for name, value in options.items()}
         try:
             super().__init__(host or None, port, **settings)  # type: ignore[call-arg]
-        except RuntimeError:  # Hadoop's settings name no such service, or none at all
+        except RuntimeError:
+            # Hadoop's configuration does not define this name service, or defines none at all.
             if not host:
                 raise ValueError(
                     "neither the address nor Hadoop's settings name a host; write hdfs://host/…, "
@@ -79,7 +83,7 @@ class NativeCorrections(_CommonCorrections):
 
     @staticmethod
     def _get_kwargs_from_urls(address: str) -> dict[str, Any]:
-        """The names of Hadoop's services have capitals, which the class would drop."""
+        """Parse a URL, preserving the case of the Hadoop name service, unlike the base class."""
         from fsspec.utils import infer_storage_options
 
         options = infer_storage_options(address)
@@ -88,25 +92,27 @@ class NativeCorrections(_CommonCorrections):
 
 
 class LibhdfsCorrections(_CommonCorrections):
-    """The corrections for Hadoop's own library."""
+    """Workarounds for libhdfs, Hadoop's own client library."""
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        """Read a range. By default, the class opens a file so that only its beginning can be
-        read."""
+        """Read a byte range. By default, the base class opens files as non-seekable streams."""
         data: bytes = super().cat_file(path, start, end, seekable=True)  # type: ignore[misc]
         return data
 
 
 class WebHdfsCorrections(_CommonCorrections):
-    """The corrections for the web interface."""
+    """Workarounds for the WebHDFS client."""
 
     _call: Any
     _apply_proxy: Any
     session: Any
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        """Read a range. A file that the class opens would read megabytes more, and take the text of
-        an error for data."""
+        """Read a byte range with a direct request.
+
+        The base class's file objects would read megabytes ahead, and mistake error messages for
+        data.
+        """
         part = {} if end is None else {"offset": start or 0, "length": end - (start or 0)}
         response = self._call("OPEN", path=path, redirect=False, **part)
         if node := response.headers.get("Location"):
@@ -117,14 +123,14 @@ class WebHdfsCorrections(_CommonCorrections):
         return data
 
     def mv(self, path1: str, path2: str) -> None:
-        """Rename a file. The class does not look at the answer."""
+        """Rename a file and check the response, which the base class ignores."""
         response = self._call("RENAME", method="put", path=path1, destination=path2)
         if not response.json()["boolean"]:
             raise FileExistsError(f"{path1} cannot be renamed to {path2}")
 
 
 def _response_error(response: Any) -> Exception:
-    """Return the error that a node's answer stands for. Its status 403 can mean anything."""
+    """Return the exception for a DataNode's error response, whose status 403 is ambiguous."""
     kinds = {
         "AccessControlException": PermissionError,
         "SecurityException": PermissionError,
@@ -133,12 +139,13 @@ def _response_error(response: Any) -> Exception:
     try:
         exception = response.json()["RemoteException"]
         return kinds.get(exception["exception"], ConnectionError)(exception["message"])
-    except (ValueError, KeyError, TypeError):  # from a gateway
+    except (ValueError, KeyError, TypeError):
+        # The response is not in Hadoop's format, for example because a gateway sent it.
         return ConnectionError(f"{response.status_code} {response.reason}")
 
 
 class _UncommittedFile:
-    """A new file, which has a hidden name until it is committed."""
+    """A new HDFS file that has a hidden temporary name until it is committed."""
 
     def __init__(self, files: _FileSystem, path: str) -> None:
         folder, _, name = path.rpartition("/")
@@ -159,21 +166,22 @@ class _UncommittedFile:
 
     def discard(self) -> None:
         try:
-            with contextlib.suppress(Exception):  # it would hide the error of a failed write
+            # An error from close() would mask the error of a failed write.
+            with contextlib.suppress(Exception):
                 self.close()
         finally:
             self._files.rm_file(self._hidden)
 
 
 def as_builtin_error(error: BaseException) -> BaseException:
-    """Return the same error, of Python's own type if hdfs-native has none for it."""
+    """Convert an HDFS access-control error to PermissionError, and return other errors as is."""
     if "AccessControlException" in str(error):
         return PermissionError(plain_message(error))
     return error
 
 
 def plain_message(error: BaseException) -> str:
-    """Return the message of an error without Java's stack trace or the addresses of all nodes."""
+    """Return an HDFS error's message without the Java stack trace or the DataNode addresses."""
     text = str(error).partition("\n\tat ")[0]
     if match := _RPC_ERROR.match(text):
         return match[1].replace('\\"', '"')
@@ -183,5 +191,5 @@ def plain_message(error: BaseException) -> str:
 
 
 def is_unfinished(name: str) -> bool:
-    """Whether this is the hidden name of a file that is not committed."""
+    """Return whether ``name`` is the hidden temporary name of an uncommitted file."""
     return re.fullmatch(r"(.*/)?\.[^/]+\.[0-9a-f]{8}\.unfinished", name, re.DOTALL) is not None

@@ -1,4 +1,4 @@
-"""Opens a local file, and checks that it has not changed since it was cut into splits."""
+"""Opens local files, and checks that they have not changed since they were split."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.system.paths import long_form, with_slashes
 from map_reduce.util.redaction import redact_argument
 
 TAIL_BYTES = 256
-"""How many bytes at the end of a file go into its checksum."""
+"""Number of bytes at the end of a file that its checksum covers."""
 
 _ADDRESS = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
@@ -23,23 +23,24 @@ _ONE_SLASH = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/(?!/)")
 
 
 class OpenFile(io.FileIO):
-    """A file that can be read in order or at any place. It can be deleted meanwhile."""
+    """A local file that supports sequential and positional reads, and can be deleted while open."""
 
     def __init__(self, path: str) -> None:
         super().__init__(path, opener=DELETABLE)
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes at a place, fewer at the end. The position does not change.
+        """Read up to ``size`` bytes at an offset, without changing the file position.
 
-        Several threads can call this at the same time. Raises OSError.
+        The result is shorter only at the end of the file. This method is thread-safe. Raises
+        OSError.
         """
         return read_at(self.fileno(), size, offset)
 
     def check_unchanged(self, split: FileText) -> None:
-        """Check that the file still begins with the contents that it had when the split was cut.
+        """Check that the file is unchanged since it was split, apart from appended data.
 
         Raises:
-            InputChangedError: it does not; the error says why.
+            InputChangedError: the file has changed. The message says how.
         """
         now = os.fstat(self.fileno())
         if now.st_size == split.file_size and now.st_mtime_ns == split.file_mtime_ns:
@@ -56,13 +57,12 @@ class OpenFile(io.FileIO):
 
 
 def is_address(path: str) -> bool:
-    """Whether this is an address with ``scheme://``, and not a path on this machine."""
+    """Return whether ``path`` is a URL (``scheme://…``) rather than a local path."""
     return _ADDRESS.match(path) is not None
 
 
 def explain_broken_address(path: str) -> str:
-    """Explain a path that was an address before ``Path`` removed one of its slashes; "" if it is
-    none."""
+    """Return a hint if ``path`` is a URL whose double slash ``Path`` has collapsed, or else ""."""
     path = with_slashes(path)
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
         return ""
@@ -72,11 +72,11 @@ def explain_broken_address(path: str) -> str:
 
 
 def open_file(path: str) -> OpenFile:
-    """Open a regular file for reading. Other files are refused, since opening them could block.
+    """Open a regular file for reading. Special files are rejected, since opening them could block.
 
     Raises:
-        InputMissingError: there is no such file.
-        InputUnreadableError: it is no regular file, or cannot be opened.
+        InputMissingError: the file does not exist.
+        InputUnreadableError: the file is not a regular file, or cannot be opened.
     """
     try:
         if not stat.S_ISREG(os.stat(long_form(path)).st_mode):
@@ -96,35 +96,37 @@ def unreadable_error(path: str, error: OSError) -> InputError:
 
 
 def changed_error(path: str, reason: str) -> InputChangedError:
-    """Return the error for a file that has changed."""
+    """Return the error for a file that has changed since the job was submitted."""
     return InputChangedError(
         f"{path} has changed since the job was submitted: {reason}; submit the job again"
     )
 
 
 def read_tail(file: OpenFile, size: int) -> bytes:
-    """Read the last bytes of a file that had this size and may have grown. Raises OSError."""
+    """Read the last bytes before offset ``size``, the file's earlier length. Raises OSError."""
     start = max(0, size - TAIL_BYTES)
     return file.read_at(start, size - start)
 
 
 def tail_checksum(last: bytes, status: os.stat_result) -> int:
-    """Return a checksum by which a file is recognised after it has grown."""
+    """Return a checksum of a file's inode and last bytes, which identifies it after it has
+    grown."""
     return zlib.crc32(b"%d " % status.st_ino + last)
 
 
 def file_fingerprint(last: bytes, status: os.stat_result) -> int:
-    """Return a checksum by which other machines recognise a file, until it changes in any way.
+    """Return a checksum that identifies a file across machines, until the file changes in any way.
 
-    Each machine has its own number for the device. Files on two disks can have the same inode, size
-    and mtime, so the time that no program can set and the ``last`` bytes count too.
+    Device numbers differ between machines, so they cannot be used. Files on two disks can have the
+    same inode, size and mtime, so the checksum also covers the change time, which programs cannot
+    set, and the ``last`` bytes.
     """
     version = b"%d %d %d " % (status.st_size, status.st_mtime_ns, changed_at_ns(status))
     return tail_checksum(version + last, status)
 
 
 def has_file(path: str, fingerprint: int) -> bool:
-    """Whether this machine can read the file with this fingerprint at this path."""
+    """Return whether this machine has a readable file with the given path and fingerprint."""
     try:
         with open_file(path) as file:
             status = os.fstat(file.fileno())
@@ -134,7 +136,7 @@ def has_file(path: str, fingerprint: int) -> bool:
 
 
 def has_files_of(split: Split) -> bool:
-    """Whether this machine can read the very files from which a split was cut."""
+    """Return whether this machine can read exactly the files from which a split was created."""
     if isinstance(split, SplitGroup):
         return all(map(has_files_of, split.splits))
     if isinstance(split, FileTexts):

@@ -1,4 +1,4 @@
-"""Opens sources that can be read only once, and shows their beginning without using it up."""
+"""Opens sources that can be read only once, and peeks at their start without consuming it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class _Begun(NamedTuple):
 
 
 _begun: dict[tuple[int, int], _Begun] = {}
-"""The pipes whose first bytes wait here for their reader, by device and inode."""
+"""Pipes that have been peeked at, with their buffered first bytes, keyed by device and inode."""
 
 
 def peek_pipe(path: str) -> bytes:
-    """Return the first bytes of a pipe, which :func:`open_pipe` gives again. Raises OSError."""
+    """Return a pipe's first bytes, which :func:`open_pipe` later replays. Raises OSError."""
     identity = _identify(path)
     if identity not in _begun:
         with ExitStack() as undo:
@@ -37,7 +37,7 @@ def peek_pipe(path: str) -> bytes:
 
 @contextmanager
 def open_pipe(path: str) -> Iterator[Stream]:
-    """Open a pipe, to read all that no reader has taken yet. Raises OSError."""
+    """Open a pipe for reading, including any bytes that were only peeked at. Raises OSError."""
     begun = _begun.pop(_identify(path), None)
     first, file = _Begun(b"", _open(path)) if begun is None else begun
     with file:
@@ -45,7 +45,7 @@ def open_pipe(path: str) -> Iterator[Stream]:
 
 
 class _WholePipe(PushbackStream):
-    """Gives as many bytes as are asked for, as a file does, and reads no end twice."""
+    """Replays a pipe's peeked bytes. It avoids short reads, and never reads again after EOF."""
 
     def __init__(self, first: bytes, file: BinaryIO) -> None:
         super().__init__(first, file if len(first) == PEEK_BYTES else io.BytesIO())

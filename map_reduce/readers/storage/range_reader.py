@@ -1,8 +1,8 @@
-"""Reads a split of a remote file in ranges, so that many workers can share the file.
+"""Reads a split of a remote file with range requests, so that many workers can share the file.
 
-The first range is small, because often only little is needed. The next ones grow as long as they
-arrive quickly, and each is requested while the previous one is used. If a split has many small
-files, the first ranges of the next files are prefetched.
+The first range is small, because often only a little data is needed. Later ranges grow as long as
+they download quickly, and each is requested while the previous range is being processed. If a split
+consists of many small files, the first ranges of the upcoming files are prefetched.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RANGE_BYTES_MIN, RANGE_BYTES_MAX = 256 << 10, 8 << 20
 
 
 RANGE_GROWTH = 4
-"""The factor by which ranges grow or shrink."""
+"""Factor by which the size of range requests grows or shrinks."""
 
 
 QUICK_S, SLOW_S = 2.0, 8.0
@@ -34,21 +34,21 @@ QUICK_S, SLOW_S = 2.0, 8.0
 
 
 FOOTER_BYTES = 64 << 10
-"""The end of a table, which pyarrow reads first."""
+"""Number of bytes to fetch from the end of a table file, which pyarrow reads first."""
 
 
 PREFETCH_FILES = 8
-"""How many small files are fetched in advance while one is read."""
+"""Number of small files to prefetch while the current file is being read."""
 
 _prefetched: dict[FileText, Future[RemoteFile]] = {}
 
 
 class RemoteFile:
-    """Like :class:`~map_reduce.readers.storage.local.OpenFile`, for a split's file at an address.
+    """The remote counterpart of :class:`~map_reduce.readers.storage.local.OpenFile`, for one split.
 
     Attributes:
-        is_encoded: :meth:`check_unchanged` has found a ``Content-Encoding`` that has to be decoded.
-            The listings of S3 do not show it.
+        is_encoded: whether :meth:`check_unchanged` found a ``Content-Encoding`` that must be
+            decoded. S3 listings do not include that header.
     """
 
     def __init__(self, split: FileText) -> None:
@@ -65,7 +65,7 @@ class RemoteFile:
         self.is_encoded = False
 
     def read(self, size: int = -1, /) -> bytes:
-        """Read bytes, fewer only at the end of the split. Raises InputError."""
+        """Read ``size`` bytes, or fewer at the end of the split. Raises InputError."""
         end = self._split.end
         if size >= 0:
             end = min(end, self._position + size)
@@ -81,7 +81,8 @@ class RemoteFile:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def _advance(self) -> None:
-        """Get the range that begins at the position, and perhaps request the next one."""
+        """Fetch the range at the current position. If reads are sequential, request the next
+        too."""
         start = self._position
         in_order = bool(self._data) and start == self._data_start + len(self._data)
         if not in_order:
@@ -120,8 +121,10 @@ class RemoteFile:
         except InputMissingError:
             raise vanished_error(self._split.path) from None
         except InputUnreadableError:
-            with suppress(InputUnreadableError):  # the first error has the reason
-                self._store.check(self._split)  # these bytes may no longer exist
+            # The range might no longer exist because the file has changed. If the check itself
+            # fails, report the original error, which has the real cause.
+            with suppress(InputUnreadableError):
+                self._store.check(self._split)
             raise
 
     def seek(self, position: int, /) -> int:
@@ -129,12 +132,16 @@ class RemoteFile:
         return position
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """See :class:`OpenFile`. Fetches exactly these bytes unless they are in memory. The first
-        call for a table also fetches its footer, or all of a small file."""
+        """Read bytes at an offset, fetching exactly that range unless it is already in memory.
+
+        For a table, the first call also fetches the footer, or the whole file if it is small. See
+        :class:`OpenFile`.
+        """
         if self._is_table and not self._data and (total := self._split.file_size):
             self._data_start = max(0, total - FOOTER_BYTES) if total > RANGE_BYTES_MIN else 0
             footer = range(self._data_start, total)
-            if self._split.end - self._split.start < total:  # the other parts need it too
+            # The file's other splits need the footer too, so share the download.
+            if self._split.end - self._split.start < total:
                 self._data = self.read_shared(footer, footer.start, len(footer))
             if len(self._data) < len(footer):
                 self._data = self._fetch(footer.start, total)
@@ -144,18 +151,22 @@ class RemoteFile:
         return self._fetch(offset, end) if end > offset else b""
 
     def read_shared(self, whole: range, offset: int, size: int) -> bytes:
-        """See :meth:`SharedRanges.read`."""
+        """Read from a range that a node's workers share. See :meth:`SharedRanges.read`."""
         return self._shared.read(whole, offset, size, self._download)
 
     def _download(self, whole: range) -> bytes:
-        """Fetch a range for all workers. The others do not ask the store, so it is checked now."""
+        """Fetch a shared range, and validate it now, since other workers will not query the
+        store."""
         data = self._fetch(whole.start, whole.stop)
         self._check_ranges()
         return b"" if self.is_encoded else data
 
     def check_unchanged(self, split: FileText) -> None:
-        """See :class:`OpenFile`. Reads the beginning first, or the footer of a table, because the
-        response can save a request."""
+        """Check that the file is unchanged since it was split. See :class:`OpenFile`.
+
+        The start of the split, or a table's footer, is read first, because the metadata in that
+        response can save a request.
+        """
         if self._is_table:
             self.read_at(0, 0)
         elif not self._data and split.end > split.start:
@@ -170,7 +181,7 @@ class RemoteFile:
             self._unchecked = False
 
     def close(self) -> None:
-        """Drop all data and requests. Only the connections to the store stay open."""
+        """Discard buffered data and cancel pending requests. The store's connections stay open."""
         self._data = b""
         if self._next_range is not None:
             self._next_range[3].cancel()
@@ -184,8 +195,10 @@ class RemoteFile:
 
 
 def prefetch(splits: Iterable[FileText]) -> Iterator[FileText]:
-    """Yield the same splits, while the beginnings of the next files are fetched: for small files,
-    the request takes most of the time."""
+    """Yield the splits, while prefetching the start of the upcoming files.
+
+    For small files, request latency dominates the read time.
+    """
     waiting: deque[FileText] = deque()
     with ThreadPoolExecutor(PREFETCH_FILES, "map-reduce-ahead") as threads:
         try:
@@ -209,6 +222,6 @@ def _open_and_check(split: FileText) -> RemoteFile:
 
 
 def open_remote_file(split: FileText) -> RemoteFile:
-    """Open a file at an address. If it was prefetched, this raises the InputError of that."""
+    """Open a remote file. If it was prefetched, raise any InputError from the prefetch."""
     future = _prefetched.pop(split, None)
     return RemoteFile(split) if future is None else future.result()

@@ -1,7 +1,7 @@
-"""Opens the store of an address such as ``s3://bucket/a.csv`` or ``hdfs://host/a.csv``.
+"""Connects to the store for a URL such as ``s3://bucket/a.csv`` or ``hdfs://host/a.csv``.
 
-A *store* is a server or service that has files, and that fsspec can reach. The functions here also
-download whole files from it. Splits are read in ranges instead (``range_reader.py``).
+A *store* is a server or service that hosts files and that fsspec can access. This module also
+downloads whole files. Splits are read with range requests instead (``range_reader.py``).
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from map_reduce.util.scratch import temporary_path
 _PACKAGES = {
     **{scheme: {"gcsfs": "gcsfs"} for scheme in ("gs", "gcs")},
     **{scheme: {"fsspec": "fsspec", "aiohttp": "aiohttp"} for scheme in WEB_SCHEMES},
-    # fsspec can also reach HDFS through pyarrow, so only its own absence is certain to matter.
+    # fsspec can also access HDFS through pyarrow, so only fsspec itself is strictly required.
     **{scheme: {"fsspec": "hdfs-native"} for scheme in NATIVE_SCHEMES},
     **{scheme: {"s3fs": "s3fs"} for scheme in S3_SCHEMES},
 }
 
 
 def list_packages(scheme: str) -> dict[str, str]:
-    """Return the modules that a scheme cannot do without, each with the package to install."""
+    """Map each module that a URL scheme requires to the package that provides it."""
     return _PACKAGES.get(scheme, {"fsspec": "fsspec"})
 
 
 def open_store(address: str, storage: Storage) -> RemoteStore:
-    """Connect to an address's store. Raises InputUnreadableError if fsspec cannot do that."""
+    """Connect to a URL's store. Raises InputUnreadableError if fsspec cannot connect."""
     scheme = address.partition("://")[0].lower()
     address = f"{scheme}{address[len(scheme) :]}"
     credentials = split_address(address)[1]
@@ -74,7 +74,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
 
 
 def open_store_of(split: FileText) -> RemoteStore:
-    """Connect to the store of a file that has been found. Raises as :func:`open_store`."""
+    """Connect to the store of a file that is known to exist. Raises like :func:`open_store`."""
     store = open_store(split.storage.address or split.path, split.storage)
     store.was_found = True
     return store
@@ -89,11 +89,11 @@ def _install_advice(scheme: str, address: str, error: Exception) -> str:
 
 
 def download_file(split: FileText) -> OpenFile:
-    """Fetch a whole file into a local one without a name, which is deleted when it is closed.
+    """Download a whole file to an anonymous temporary file, which is deleted when it is closed.
 
     Raises:
-        InputMissingError: there is no such file.
-        InputUnreadableError: it cannot be downloaded or decoded.
+        InputMissingError: the file does not exist.
+        InputUnreadableError: the file cannot be downloaded or decoded.
     """
     store = open_store_of(split)
     with temporary_path() as path:
@@ -109,7 +109,7 @@ def download_file(split: FileText) -> OpenFile:
 
 
 def read_remote_file(address: str) -> Iterator[bytes]:
-    """Yield a whole file in pieces. Raises InputError, as :func:`download_file` does."""
+    """Yield a whole remote file in chunks. Raises the same errors as :func:`download_file`."""
     as_bytes = TextFormat(rows=Rows(kind="bytes"))
     split = FileText(redact_address(address), 0, 0, 0, 0, 0, as_bytes, storage=Storage(address))
     with download_file(split) as file:

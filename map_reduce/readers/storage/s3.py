@@ -1,4 +1,4 @@
-"""Corrects the file system of s3fs."""
+"""Workarounds and extensions for the s3fs file system."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ BAD_CREDENTIALS = (
     "SignatureDoesNotMatch",
     "TokenRefreshRequired",
 )
-"""The error codes with which S3 refuses every object."""
+"""S3 error codes that indicate invalid credentials, and therefore apply to every object."""
 
 VERSION_MARK = "?versionId="
 LITERAL_KEYS = "literal_keys"
-"""The option for a key from a listing, in which :data:`VERSION_MARK` is a part of the name."""
+"""Option for keys from a listing, in which :data:`VERSION_MARK` is part of the literal name."""
 
 
 class S3Corrections:
-    """A base class that comes before ``S3FileSystem``."""
+    """A mixin that overrides and extends ``S3FileSystem``."""
 
     protocol = S3_SCHEMES
     kwargs: dict[str, Any]
@@ -37,30 +37,33 @@ class S3Corrections:
         super().__init__(**options)
 
     def split_path(self, path: str) -> tuple[str, str, str | None]:
-        """Return the bucket, the key and the version."""
+        """Split an S3 path into its bucket, key and version ID."""
         bucket, key, version = super().split_path(path)  # type: ignore[misc]
         if self._literal_keys and VERSION_MARK in path:
             return bucket, key.rstrip("/") + path[path.index(VERSION_MARK) :], None
         return bucket, key, version
 
     async def _object_info(self, path: str) -> Any:
-        """Like ``info``, which drops the header ``Content-Encoding``."""
+        """Like ``info``, but preserve the ``Content-Encoding`` header."""
         bucket, key, version = self.split_path(path)
         if not key:
             return await self._info(path)
         try:
             head = await self._call_s3("head_object", self.kwargs, **_locate(bucket, key, version))
         except FileNotFoundError:
-            return await self._info(path)  # it can be a folder
+            # The path might be a folder.
+            return await self._info(path)
         except OSError as error:
             if get_error_code(error) in ("400", "403"):
-                await self._object_range(path, 0, 1)  # only the answer to a GET has the reason
+                # A HEAD response has no body, so send a GET to obtain the reason for the error.
+                await self._object_range(path, 0, 1)
             raise
         return {**head, "type": "file", "size": head["ContentLength"]}
 
     async def _object_range(self, path: str, start: int, end: int) -> tuple[bytes, dict[str, Any]]:
-        """Like ``cat_file``, but also return what the response says about the whole object."""
-        from s3fs.core import _error_wrapper  # repeats a request whose body is cut off
+        """Like ``cat_file``, but also return the object's metadata from the response."""
+        # This wrapper retries a request if the response body is truncated.
+        from s3fs.core import _error_wrapper
 
         where = _locate(*self.split_path(path))
 
@@ -83,6 +86,6 @@ def _locate(bucket: str, key: str, version: str | None) -> dict[str, str]:
 
 
 def get_error_code(error: BaseException) -> str | None:
-    """Return the code in the answer of S3. If that has no body, the code is its status."""
+    """Return the error code of an S3 response, which is the HTTP status if there is no body."""
     response = getattr(error.__cause__, "response", None)
     return response.get("Error", {}).get("Code") if isinstance(response, dict) else None

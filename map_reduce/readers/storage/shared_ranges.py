@@ -1,9 +1,9 @@
-"""Lets the workers of a job on one node download a range of a remote file only once.
+"""Shares downloaded byte ranges among a job's workers on one node, so that each is fetched once.
 
 Each range has a file in a folder that the node deletes with the job. The first worker that needs
-the range locks that file, writes one byte as a mark, and appends the download. The others wait for
-the lock. So whatever follows the mark is right, even if that worker was killed or the disk is full.
-Nobody repeats a download that has failed: each reader requests the missing bytes itself.
+the range locks that file, writes a marker byte, and appends the download, while the other workers
+wait for the lock. Any bytes after the marker are therefore valid, even if that worker was killed or
+the disk is full. A failed download is not repeated: each reader requests the missing bytes itself.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 
 
 class SharedRanges:
-    """The ranges of one version of a file. ``download`` must return only bytes of that version."""
+    """The shared ranges of one version of a remote file.
+
+    The ``download`` callback must return bytes from that version only.
+    """
 
     def __init__(self, split: FileText) -> None:
         version = split.path, split.storage, split.file_size, split.file_mtime_ns, split.ending
@@ -34,17 +37,19 @@ class SharedRanges:
     def read(
         self, whole: range, offset: int, size: int, download: Callable[[range], bytes]
     ) -> bytes:
-        """Return bytes at an offset of the remote file, as far as this range can supply them."""
+        """Read at an offset of the remote file from the range ``whole``. The result can be
+        short."""
         if (folder := DOWNLOADS.get()) is None:
             return b""
         path = folder / f"{self._name}-{whole.start}-{whole.stop}"
-        # If a range was deleted while it was in use, the disk is too small to try that again.
+        # If a range was evicted while in use, the disk is too small, so do not recreate it.
         mode = "r+b" if whole in self._used else "a+b"
         self._used.add(whole)
         try:
             folder.mkdir(exist_ok=True)
             with open(path, mode, buffering=0, opener=DELETABLE) as file:
-                lock_file(file.fileno(), wait=True)  # the holder's request has a time limit
+                # Waiting is safe, because the lock holder's request has a timeout.
+                lock_file(file.fileno(), wait=True)
                 if not file.seek(0, os.SEEK_END) and make_room(folder, len(whole)):
                     file.write(b"\0")
                     file.write(download(whole))

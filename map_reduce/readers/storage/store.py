@@ -1,7 +1,7 @@
-"""Sends requests about one address to its store, through fsspec.
+"""Sends requests for one URL to its store, through fsspec.
 
-Requests that fail for a transient reason are repeated a few times. A wait that the server names
-in ``Retry-After`` does not count as one of them.
+Requests that fail with a transient error are retried a few times. A retry that the server schedules
+with ``Retry-After`` does not count towards that limit.
 """
 
 from __future__ import annotations
@@ -44,10 +44,12 @@ OBJECT_STORES = (*S3_SCHEMES, "gs", "gcs")
 
 
 class RemoteStore:
-    """The client of a store for one address. :class:`WebStore` overrides the access to files.
+    """A store client for one URL. :class:`WebStore` overrides how files are accessed.
 
-    ``fails_fast``: give up early if no server answers there, since the address may be wrong.
-    ``was_found``: the store has shown this file when the job was submitted.
+    Attributes:
+        fails_fast: whether to stop retrying early if no server responds, since the URL might be
+            wrong.
+        was_found: whether the store reported this file when the job was submitted.
     """
 
     _expiry_statuses: tuple[int, ...] = (401,)
@@ -72,7 +74,7 @@ class RemoteStore:
         progress: Callable[[], object] = bool,
         **keywords: Any,
     ) -> PendingRequest[Any]:
-        """Call a method of the file system. For the time limit see :class:`PendingRequest`."""
+        """Start a call of a file system method. See :class:`PendingRequest` for the timeout."""
         if self._has_coroutines:
             response = self.run(getattr(self.files, f"_{method}")(*args, **keywords))
         else:
@@ -91,15 +93,15 @@ class RemoteStore:
         check: Callable[[T], object] = bool,
         address: str = "",
     ) -> T:
-        """Wait for an answer, and repeat the request if that can help.
+        """Send a read request and wait for the response, retrying on transient errors.
 
         Args:
-            pending: a request already sent.
-            check: is called with the answer, and raises an error if the answer is wrong.
-            address: what is requested, if it is not the store's own address.
+            pending: an in-flight request to use as the first try.
+            check: validates the response, and raises an exception if it is invalid.
+            address: the requested URL, if it differs from this client's URL.
 
         Raises:
-            InputMissingError, InputUnreadableError: there is no such file, or it cannot be read.
+            InputMissingError, InputUnreadableError: the file does not exist, or cannot be read.
         """
         sent = [pending] if pending else []
 
@@ -111,13 +113,14 @@ class RemoteStore:
         return self.repeat(attempt, address, is_read=True)
 
     def call(self, method: str, *args: Any, **keywords: Any) -> Any:
-        """Return the answer to :meth:`ask`, with the retries and errors of :meth:`repeat`."""
+        """Call a file system method, with the retries and errors of :meth:`repeat`."""
         return self.repeat(lambda: self.ask(method, *args, **keywords).wait())
 
     def repeat(self, attempt: Callable[[], T], address: str = "", *, is_read: bool = False) -> T:
-        """Call a function that sends requests, and call it again if that can help.
+        """Call a function that sends requests, and retry it on transient errors.
 
-        Raises its last error, which can contain credentials, or for a read as :meth:`retry`.
+        Raises the last error unchanged, which can contain credentials. If ``is_read`` is set,
+        raises the same errors as :meth:`retry` instead.
         """
         start_s = time.monotonic()
         address = address or self.address
@@ -154,19 +157,20 @@ class RemoteStore:
     def listing(
         self, folder: str, prefix: str | None = None, address: str = ""
     ) -> list[Mapping[str, Any]]:
-        """Return the entries of a folder. Raises as :meth:`retry`.
+        """List the entries of a folder. Raises the same errors as :meth:`retry`.
 
         Args:
-            prefix: lets an object store list, in one pass, the files at all depths whose paths in
-                the folder begin with this text. The result can still contain subfolders.
-            address: of the folder, for errors; by default the store's own.
+            prefix: makes an object store list recursively, in one pass, all files whose relative
+                paths start with this string. The result can still contain subfolders.
+            address: the folder's URL, for error messages. The default is this client's URL.
         """
         from fsspec import AbstractFileSystem
 
         method = "find" if prefix is not None and self._scheme in OBJECT_STORES else "ls"
         keywords: dict[str, Any] = {"prefix": prefix} if prefix and method == "find" else {}
         if not self._has_coroutines and type(self.files).ls is AbstractFileSystem.ls:
-            method, folder = "glob", self.path  # it can match patterns, but not list folders
+            # This file system supports glob patterns, but cannot list folders.
+            method, folder = "glob", self.path
         entries = self.retry(
             lambda: self.ask(
                 method, folder or "/", detail=True, seconds=timeouts.LIST_S_MAX, **keywords
@@ -180,19 +184,22 @@ class RemoteStore:
         return list(entries.values() if isinstance(entries, Mapping) else entries)
 
     def can_omit_keys(self, folder: str, keys: Iterable[str]) -> bool:
-        """Whether these keys, from a recursive listing of the folder, can be incomplete. Call it
-        through :meth:`repeat`."""
+        """Return whether a recursive listing of the folder that returned ``keys`` might be
+        incomplete.
+
+        Call this method through :meth:`repeat`.
+        """
         return False
 
     def is_folder(self, path: str) -> bool:
-        """Whether there are files below this path. Raises as :meth:`retry`."""
+        """Return whether there are files below a path. Raises the same errors as :meth:`retry`."""
         info = self.retry(lambda: self.ask("info", path))
         if info["type"] == "directory" or self._scheme not in OBJECT_STORES:
             return bool(info["type"] == "directory")
         return any(entry["name"].startswith(f"{path}/") for entry in self.listing(path, prefix=""))
 
     def check_not_folder(self) -> None:
-        """Raise FolderError if the key at this address only marks a folder of the same name."""
+        """Raise FolderError if this URL's key is only a marker for a folder of the same name."""
         if self._scheme not in OBJECT_STORES:
             return
         try:
@@ -200,7 +207,8 @@ class RemoteStore:
         except InputError as error:
             if is_transient_error(error):
                 raise
-            return  # the user can read this key, but cannot list the bucket
+            # The user can read this key, but is not allowed to list the bucket.
+            return
         if is_folder:
             raise self._folder_error()
 
@@ -212,12 +220,12 @@ class RemoteStore:
         )
 
     def head(self, size: int) -> bytes:
-        """Return the first bytes of the file. Raises as :meth:`retry`."""
+        """Return the file's first ``size`` bytes. Raises the same errors as :meth:`retry`."""
         data: bytes = self.retry(lambda: self.ask("cat_file", self.path, start=0, end=size))
         return data
 
     def stat(self) -> StoredFile | None:
-        """Return the file at the address itself, or None if there is none."""
+        """Return the metadata of the file at this exact URL, or None if it does not exist."""
         try:
             info = self.retry(lambda: self.ask(self._info_method, self.path))
         except InputMissingError:
@@ -227,8 +235,9 @@ class RemoteStore:
         return status_from_info(self.address, info)
 
     def download(self, path: str) -> tuple[str, ...]:
-        """Write the whole file to a local path, and return its ``Content-Encoding``."""
-        open(path, "wb").close()  # its size shows the progress
+        """Download the whole file to a local path, and return its ``Content-Encoding``."""
+        # Create the file first, because its size serves as the progress indicator.
+        open(path, "wb").close()
         size = functools.partial(os.path.getsize, path)
         self.retry(lambda: self.ask("get_file", self.path, path, progress=size))
         status = self.stat()
@@ -241,12 +250,13 @@ class RemoteStore:
         return self.ask("cat_file", self.path, start=start, end=end)
 
     def check_ranges(self, split: FileText) -> StoredFile | None:
-        """Like :meth:`check`, to confirm that the ranges read so far are from the split's file."""
+        """Like :meth:`check`, but confirm that the ranges read so far came from the split's
+        file."""
         return self.check(split)
 
     def check(self, split: FileText) -> StoredFile | None:
-        """Return the file's current state. Raises InputChangedError if it has changed since it
-        was cut."""
+        """Return the file's metadata. Raise InputChangedError if it has changed since it was
+        split."""
         status = self.stat()
         if status is None:
             raise vanished_error(split.path)
@@ -254,24 +264,33 @@ class RemoteStore:
             raise changed_error(
                 split.path, f"it had {split.file_size} bytes and now has {status.size}"
             )
-        if split.ending and status.mark != split.ending:  # jobs of 0.6.0 have none for hf://
+        # Jobs from release 0.6.0 have no checksum for hf:// URLs.
+        if split.ending and status.mark != split.ending:
             raise changed_error(split.path, "it was rewritten")
         return status
 
 
 class S3Store(RemoteStore):
-    """S3 sends an object's size and ETag with each range. If all of these are as expected, no
-    further request is needed to check the object."""
+    """A store client for S3.
+
+    S3 returns an object's size and ETag with each range. If they always match the expected values,
+    no extra request is needed to check that the object is unchanged.
+    """
 
     _info_method = "object_info"
 
     def __init__(self, connections: StoreConnections, address: str, storage: Storage) -> None:
         super().__init__(connections, address, storage)
-        self._seen: frozenset[StoredFile] = frozenset()  # replaced by the thread of fsspec
+        # This set is immutable, because fsspec's I/O thread replaces it concurrently.
+        self._seen: frozenset[StoredFile] = frozenset()
 
     def can_omit_keys(self, folder: str, keys: Iterable[str]) -> bool:
-        """In a versioned bucket, SeaweedFS counts deleted keys against the page size, and skips the
-        keys that no longer fit. Unlike S3, it reports a subfolder as an existing object."""
+        """Return whether the store is a versioned SeaweedFS bucket, whose listings can omit keys.
+
+        In such a bucket, SeaweedFS counts deleted keys against the page size, and skips the keys
+        that no longer fit. It can be recognized because, unlike S3, it reports a subfolder as an
+        existing object.
+        """
         nested = next((key for key in keys if "/" in key.removeprefix(folder).strip("/")), None)
         if nested is None:
             return False
@@ -282,7 +301,8 @@ class S3Store(RemoteStore):
             return False
         try:
             return "Status" in self.ask("call_s3", "get_bucket_versioning", Bucket=bucket).wait()
-        except OSError:  # listing each subfolder is correct in any bucket
+        except OSError:
+            # Fall back to listing each subfolder, which is correct in any bucket.
             return True
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:

@@ -1,7 +1,7 @@
-"""Translates the errors of remote stores into those of this library.
+"""Translates errors from remote stores into this library's exceptions.
 
-Addresses and options can contain credentials. So all messages go through
-:mod:`map_reduce.util.redaction`, and errors are raised without fsspec's errors as their cause.
+URLs and options can contain credentials. All messages therefore pass through
+:mod:`map_reduce.util.redaction`, and fsspec's exceptions are never chained as causes.
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ from map_reduce.util.redaction import redact_address, redact_store_error
 from map_reduce.util.retry_after import read_retry_after_s
 
 _PUBLIC_OPTIONS = frozenset(("endpoint_url", "region_name", "profile", "project", "host", "port"))
-"""The user's options that can be shown."""
+"""Storage options that are not secret, and can appear in messages."""
 
 
 _REASON = re.compile(r"\[Errno -?\d+\] [^'\")]+")
 
 
 def describe_store_error(error: BaseException, storage: Storage, address: str = "") -> str:
-    """Return the text of a store's error, without secrets."""
+    """Return the message of a store's error, with secrets redacted."""
     if is_timeout(error):
         return f"no answer within {timeouts.ANSWER_S_MAX:g} s"
     if type(error).__name__ == "TooManyRedirects":
         return "too many redirects"
     text = " ".join(plain_message(error).split()) or type(error).__name__
-    if "Max retries exceeded" in text and (reason := _REASON.search(text)):  # from requests
+    # The requests library wraps the real reason in a long message.
+    if "Max retries exceeded" in text and (reason := _REASON.search(text)):
         return reason[0]
     return shortened(redact_store_error(text, address, _secrets(decode_options(storage))), 300)
 
@@ -49,7 +50,8 @@ def describe_store_error(error: BaseException, storage: Storage, address: str = 
 def _secrets(options: Any) -> Iterator[str]:
     if isinstance(options, str):
         yield options
-        yield options.rpartition(" ")[2]  # the token in a header such as "Bearer …"
+        # Also redact the bare token of a header such as "Bearer …".
+        yield options.rpartition(" ")[2]
     elif isinstance(options, Mapping):
         for name, value in options.items():
             if name not in _PUBLIC_OPTIONS:
@@ -60,29 +62,30 @@ def _secrets(options: Any) -> Iterator[str]:
 
 
 class FolderError(InputUnreadableError):
-    """The address is that of a folder."""
+    """Raised if a URL refers to a folder rather than a file."""
 
 
 def _http_status(error: BaseException | None) -> Any:
-    """Return the status of a web server's answer."""
-    status = getattr(error, "status" if hasattr(error, "status") else "code", None)  # code: gcsfs
+    """Return the HTTP status code of an exception, if it has one."""
+    # gcsfs stores the status in ``code``.
+    status = getattr(error, "status" if hasattr(error, "status") else "code", None)
     return status or getattr(getattr(error, "response", None), "status_code", None)
 
 
 def is_timeout(error: BaseException) -> bool:
-    """Whether the store did not answer in time. Each library has its own class for that."""
+    """Return whether an error is a timeout. Each library has its own exception class for that."""
     return isinstance(error, asyncio.TimeoutError | TimeoutError) or "ReadTimeout" in repr(
         type(error)
     )
 
 
 def is_refused(error: BaseException) -> bool:
-    """Whether no server listens at the address."""
+    """Return whether an error means that the connection was refused."""
     return getattr(error, "errno", 0) == errno.ECONNREFUSED or "Connection refused" in str(error)
 
 
 def is_permanent(error: BaseException) -> bool:
-    """Whether repeating the request would be useless."""
+    """Return whether an error is permanent, so that retrying the request cannot help."""
     status = _http_status(error)
     if type(status) is int and 400 <= status < 500:
         return status not in (408, 425, 429)
@@ -123,16 +126,16 @@ def read_error(
     tries: int,
     expiry_statuses: tuple[int, ...] = (),
 ) -> InputError:
-    """Return the error for a file that cannot be read.
+    """Return the error for a remote file that cannot be read.
 
     Args:
-        expiry_statuses: the answers which mean that the credentials are no longer valid.
+        expiry_statuses: the HTTP statuses that mean that the credentials have expired.
     """
     name = redact_address(address)
     status = _http_status(error)
     reason = describe_store_error(error, storage, address)
     code = s3.get_error_code(error)
-    # Hugging Face turns its 401 into a FileNotFoundError.
+    # Hugging Face's client converts a 401 response to FileNotFoundError.
     answer = error.__cause__ if isinstance(error, FileNotFoundError) else error
     has_expired = _http_status(answer) in expiry_statuses
     if has_expired or code in s3.BAD_CREDENTIALS or "Credential" in type(error).__name__:
@@ -175,7 +178,10 @@ def read_error(
 
 
 def _refusal(message: str) -> InputError:
-    """Return the error for one file that a store refuses. Its cause keeps it out of the cache."""
+    """Return the error for a file that a store permanently declines to send.
+
+    The error's ``__cause__`` prevents the failure from being cached.
+    """
     error = InputUnreadableError(message)
     error.__cause__ = PermissionError("the store has not sent the file")
     return error
@@ -184,12 +190,13 @@ def _refusal(message: str) -> InputError:
 def transient_error(
     message: str, reason: str = "the store's response was incomplete"
 ) -> InputError:
-    """Return the error for a transient failure. Its cause lets another node try."""
+    """Return the error for a transient failure. Its ``__cause__`` allows a retry on another
+    node."""
     error = InputUnreadableError(message)
     error.__cause__ = OSError(errno.EIO, reason)
     return error
 
 
 def is_transient_error(error: InputError) -> bool:
-    """Whether the error is about the store or the credentials, and says nothing about the file."""
+    """Return whether an error concerns the store or the credentials rather than the file."""
     return isinstance(error, CredentialsError) or type(error.__cause__) is OSError

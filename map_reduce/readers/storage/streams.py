@@ -1,4 +1,4 @@
-"""Small adapters that give a stream of bytes the behaviour that its reader needs."""
+"""Small adapters for byte streams."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ SMALL_READ_BYTES = 256
 
 
 class Stream(Protocol):
-    """A source of bytes. It returns fewer than ``size`` only at the end."""
+    """A readable byte stream. ``read`` returns fewer than ``size`` bytes only at the end."""
 
     def read(self, size: int = -1, /) -> bytes: ...
 
 
 class DeferredErrorStream:
-    """A stream that returns what it has read before an error, and raises it at the next call.
+    """A stream that returns the bytes read before an error, and raises the error on the next call.
 
-    Python's own streams drop these bytes.
+    Python's own streams discard those bytes.
     """
 
     def __init__(self, stream: Any) -> None:
@@ -42,8 +42,10 @@ class DeferredErrorStream:
 
 
 class SmallReadStream:
-    """A stream that returns little at a time: what is unpacked in one step with damaged bytes is
-    lost."""
+    """A stream that returns only a few bytes per read.
+
+    A decompressor discards all output of the step that hits corrupt data, so small reads lose less.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -53,7 +55,7 @@ class SmallReadStream:
 
 
 class ReadIntoStream:
-    """A stream with ``readinto``, which some readers need."""
+    """A wrapper that adds ``readinto``, which some readers require."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -68,7 +70,7 @@ class ReadIntoStream:
 
 
 class PipeStream:
-    """A source that can be read only once, with the number of bytes read."""
+    """A non-seekable stream that counts the bytes read, in order to support ``tell``."""
 
     def __init__(self, file: Stream) -> None:
         self._file = file
@@ -84,7 +86,7 @@ class PipeStream:
 
 
 class PushbackStream:
-    """A stream with the bytes that were already read from it put back in front."""
+    """A stream that first replays the bytes that were already read from the underlying stream."""
 
     def __init__(self, first: bytes, stream: Stream) -> None:
         self._first = first

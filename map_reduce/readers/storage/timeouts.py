@@ -1,23 +1,25 @@
-"""The time limits of requests to remote stores."""
+"""Timeouts and retry delays for requests to remote stores."""
 
 from __future__ import annotations
 
 ANSWER_S_MAX = 60.0
-"""The time limit for the answer to one request, whatever limits its library has. A file that is
-fetched whole has to grow within this time."""
+"""Timeout for the response to one request, regardless of the client library's own timeouts.
+
+A whole-file download must make some progress within this time.
+"""
 
 
 LIST_S_MAX = 600.0
-"""The time limit for listing all files that match a pattern."""
+"""Timeout for listing all files that match a pattern."""
 
 
 CONNECT_S_MAX = 30.0
-"""The time limit for opening a connection."""
+"""Timeout for opening a connection."""
 
 
 PAUSES_S = (0.1, 0.4, 1.6, 6.4)
-"""The pauses before repeated requests. File systems that repeat them themselves get two tries."""
+"""Delays between retries. File systems with built-in retries get only two tries."""
 
 
 TRIES_S_MAX = 120.0
-"""After this time, requests are no longer repeated, whatever ``Retry-After`` says."""
+"""Time after which requests are no longer retried, regardless of ``Retry-After``."""

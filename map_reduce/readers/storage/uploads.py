@@ -1,6 +1,6 @@
-"""Prepares files in a store, which nobody sees until they are committed.
+"""Stages files in a remote store, where they stay invisible until they are committed.
 
-All functions raise what the library of the store raises. After an error, a file can be prepared
+All functions propagate the exceptions of the store's library. After an error, a file can be staged
 again (``RemoteStore.repeat``).
 """
 
@@ -19,14 +19,14 @@ from map_reduce.readers.storage.store import RemoteStore
 PIECE_BYTES = 8 << 20
 
 PIECES_MAX = 9_000
-"""The most pieces of one upload. S3 allows a few more; Google Cloud Storage has no limit."""
+"""Maximum number of parts per upload. S3 allows slightly more, and GCS has no limit."""
 
 COPIED_PIECE_BYTES = 512 << 20
-"""S3 copies so much in a few seconds."""
+"""Part size for a server-side copy. S3 copies this amount in a few seconds."""
 
 
 class PendingFile(Protocol):
-    """A file that has yet to get its name."""
+    """A staged file, which appears under its final name only when it is committed."""
 
     def commit(self) -> None: ...
 
@@ -36,19 +36,23 @@ class PendingFile(Protocol):
 def upload(
     files: Any, path: Path, key: str, on_piece: Callable[[], object], **options: Any
 ) -> PendingFile:
-    """Upload an entire file. ``on_piece`` is called before each piece, and can raise an error."""
+    """Stage an upload of a whole file. ``on_piece`` runs before each part, and can raise to
+    abort."""
     size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
     file = files.open(key, "wb", block_size=size, autocommit=False, **options)
-    files.transaction.files.remove(file)  # the caller commits it
+    # Remove the file from fsspec's transaction, because the caller commits it.
+    files.transaction.files.remove(file)
     try:
         with open(path, "rb") as source:
             while data := source.read(size):
                 on_piece()
                 file.write(data)
         file.close()
-    except BaseException:  # also after Ctrl-C, no incomplete file may appear
+    except BaseException:
+        # An incomplete file must never appear, even after Ctrl-C.
         file.discard()
-        file.closed = True  # otherwise it would be written when it is garbage-collected
+        # Otherwise, the file would be written when it is garbage-collected.
+        file.closed = True
         raise
     pending: PendingFile = file
     return pending
@@ -62,9 +66,9 @@ def move(
     on_piece: Callable[[], object],
     **options: Any,
 ) -> PendingFile:
-    """Prepare another name for a file. Its bytes stay in the store, and the old name can stay.
+    """Stage a server-side move or copy of a file to a new key. The source might remain.
 
-    ``options`` are those of an upload to S3.
+    ``options`` are the same as for an S3 upload.
     """
     if isinstance(store.files, S3Corrections):
         return _S3Copy(store.files, source, key, size_bytes, on_piece, **options)
@@ -72,24 +76,28 @@ def move(
 
 
 def abort_uploads(store: RemoteStore, folder: str, is_meant: Callable[[str], bool] = bool) -> None:
-    """End the uploads to a folder of S3, so that nobody can commit them. ``is_meant`` gets their
-    names."""
+    """Abort the multipart uploads in an S3 folder, so that they can no longer be committed.
+
+    ``is_meant`` receives each upload's name, and returns whether to abort it.
+    """
     if not isinstance(store.files, S3Corrections):
         return
     bucket, prefix, _ = store.files.split_path(f"{folder}/")
     send = partial(store.call, "call_s3", Bucket=bucket)
     page: Any = {"IsTruncated": True, "NextKeyMarker": ""}
-    with conditional_writes.if_accepted():  # this needs rights of its own
+    # These requests need separate permissions, which the user might not have.
+    with conditional_writes.if_accepted():
         while page.get("IsTruncated"):
             page = send("list_multipart_uploads", Prefix=prefix, KeyMarker=page["NextKeyMarker"])
             for one in page.get("Uploads", ()):
                 if is_meant(one["Key"].removeprefix(prefix)):
-                    with contextlib.suppress(FileNotFoundError):  # it has just ended
+                    # The upload might have finished in the meantime.
+                    with contextlib.suppress(FileNotFoundError):
                         send("abort_multipart_upload", Key=one["Key"], UploadId=one["UploadId"])
 
 
 class _QuickMove:
-    """One request renames a file in HDFS, or copies it inside a bucket of Google Cloud Storage."""
+    """A move that takes one request: a rename in HDFS, or a copy within a Google Cloud bucket."""
 
     def __init__(self, store: RemoteStore, source: str, key: str) -> None:
         self._files = store.files
@@ -105,11 +113,11 @@ class _QuickMove:
             self._files.cp_file(self._source, self._key)
 
     def discard(self) -> None:
-        """Do nothing: the file still has only its old name."""
+        """Do nothing, because the file has not been moved yet."""
 
 
 class _S3Copy:
-    """A copy takes long in S3, so it is made as the pieces of an upload."""
+    """A server-side copy in S3. Copying is slow, so it is staged as a multipart upload."""
 
     def __init__(
         self,

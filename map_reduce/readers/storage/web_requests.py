@@ -1,7 +1,8 @@
-"""Sends one request to a web server, and follows its redirects.
+"""Sends an HTTP request and follows its redirects.
 
-Signatures cover the text of an address, so it is sent as it is. aiohttp would change its escapes,
-and either changes those of a redirect too or sends even its spaces; so redirects are followed here.
+Signed URLs must be sent verbatim, because the signature covers their exact text. aiohttp would
+normalize their percent-escapes. For redirects, it either normalizes the escapes too, or leaves even
+spaces unescaped, so this module follows redirects itself.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ _UNSENDABLE = re.compile(r"[^!-~]+|%(?![0-9A-Fa-f]{2})")
 
 
 class WebAnswer(NamedTuple):
-    """An open response of aiohttp, and where it is from if the request was redirected."""
+    """An open aiohttp response, and its final URL if the request was redirected."""
 
     response: Any
     redirect: str
 
 
 async def send_request(files: Any, address: str, headers: dict[str, str]) -> WebAnswer:
-    """Send a GET request with the options of a file system of fsspec. Raises as aiohttp does."""
+    """Send a GET request with an fsspec file system's options. Propagates aiohttp's errors."""
     import aiohttp
 
     session = await files.set_session()
@@ -56,8 +57,10 @@ async def send_request(files: Any, address: str, headers: dict[str, str]) -> Web
 
 
 def with_credentials(link: str, address: str) -> str:
-    """Give a link the user and password of an address on the same server, if the link is
-    encrypted at least as well."""
+    """Copy the user name and password from the URL ``address`` to a link on the same server.
+
+    The credentials are not copied if the link would downgrade HTTPS to HTTP.
+    """
     url = urlsplit(link)
     own = urlsplit(address)
     credentials, at, _ = own.netloc.rpartition("@")
@@ -71,12 +74,12 @@ def with_credentials(link: str, address: str) -> str:
 
 
 def server_of(url: SplitResult) -> tuple[str | None, int | None]:
-    """Return the host and the port, which is the same for http and https by default."""
+    """Return a URL's host and port. The default HTTP and HTTPS ports are both returned as None."""
     return url.hostname, None if url.port in (80, 443) else url.port
 
 
 def _exact_url(address: str) -> Any:
-    """Escape only what a request cannot contain, such as spaces, and resolve ``..``."""
+    """Build a URL that escapes only illegal characters, such as spaces, and resolves ``..``."""
     from yarl import URL
 
     scheme, server, path, query, _ = urlsplit(address)
@@ -95,7 +98,7 @@ def _exact_url(address: str) -> Any:
 def _with_environment(
     options: dict[str, Any], url: Any, session_options: dict[str, Any]
 ) -> dict[str, Any]:
-    """Add the proxy and the login for this address, unless the user has passed others."""
+    """Add the environment's proxy and credentials for a URL, unless the user has passed any."""
     if "trust_env" in session_options:
         return options
     headers = dict(options["headers"])
@@ -107,7 +110,7 @@ def _with_environment(
 
 
 def _without_secrets(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options for another server than the one that the user has named."""
+    """Remove credentials and cookies from request options, for a redirect to another origin."""
     headers = options["headers"]
     public = {name: headers[name] for name in headers if name.lower() not in _SECRET_HEADERS}
     return {**options, "headers": public, "cookies": None}

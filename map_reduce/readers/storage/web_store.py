@@ -1,4 +1,4 @@
-"""Sends requests about one address to a web server."""
+"""Reads files and index pages from HTTP servers."""
 
 from __future__ import annotations
 
@@ -26,17 +26,22 @@ from map_reduce.util.retry_after import parse_http_date
 log = logging.getLogger(__name__)
 
 TRIES_PER_MIRROR = 24
-"""How often a range is requested for each other ETag that is seen, until the file counts as
-changed. If mirrors are chosen by chance, the right one is missed less than once in ten million."""
+"""Number of times to request a range per unexpected ETag, before the file counts as changed.
+
+If mirrors are chosen at random, the chance of missing the right mirror is below one in ten million.
+"""
 
 MIRRORS_MAX = 8
-"""If an address has more ETags than this for one size and date, they do not identify its bytes."""
+"""Maximum number of unexpected ETags to attribute to mirrors.
+
+If a URL has more ETags for the same size and date, they do not identify its contents.
+"""
 
 
 class WebPage(NamedTuple):
-    """The HTML of a page, or "" if it is of another type.
+    """A fetched web page. ``html`` is "" if the page has another content type.
 
-    Relative links refer to ``address``. ``next_page`` is from the header ``Link``.
+    ``address`` is the base URL for relative links. ``next_page`` comes from the ``Link`` header.
     """
 
     address: str
@@ -46,7 +51,7 @@ class WebPage(NamedTuple):
 
 class _RangeResponse(NamedTuple):
     data: bytes
-    size: int | None  # of the whole file
+    size: int | None  # size of the whole file
     mark: int
     in_ranges: bool
     encodings: tuple[str, ...]
@@ -56,9 +61,10 @@ class _RangeResponse(NamedTuple):
 
 
 class WebStore(RemoteStore):
-    """A web server. Each of its answers contains the file's size and mark."""
+    """A store client for HTTP servers. Each response includes the file's size and version."""
 
-    # A file is found by reading its first byte, so these cannot mean that it is a forbidden one.
+    # The file's first byte was read at submission, so these statuses cannot mean that this
+    # particular file is forbidden.
     _expiry_statuses = (400, 401, 403)
 
     def __init__(self, files: Any, address: str, storage: Storage) -> None:
@@ -66,7 +72,7 @@ class WebStore(RemoteStore):
         self.retries_itself = False
 
     def stat(self) -> StoredFile | None:
-        """See :meth:`RemoteStore.stat`. Many servers refuse HEAD requests, so none is sent."""
+        """Return the file's metadata, or None. Uses GET, because many servers reject HEAD."""
         try:
             response = self.retry(lambda: PendingRequest(self.run(self._get(0, 1))))
         except InputMissingError:
@@ -80,10 +86,11 @@ class WebStore(RemoteStore):
         )
 
     def page(self, address: str, base: str = "") -> WebPage:
-        """Return the page at an address, after redirects. Raises as :meth:`retry`.
+        """Fetch a page, following redirects. Raises the same errors as :meth:`retry`.
 
         Args:
-            base: what relative links refer to, if it is not the address and there is no redirect.
+            base: the base URL for relative links, if it differs from ``address`` and there is no
+                redirect.
         """
         return self.retry(
             lambda: PendingRequest(self.run(self._page(address, base)), timeouts.LIST_S_MAX),
@@ -91,8 +98,10 @@ class WebStore(RemoteStore):
         )
 
     def try_page(self, address: str) -> WebPage:
-        """Return a page that probably does not exist. There is only one request,
-        because servers report a missing page with all kinds of errors."""
+        """Fetch a page that probably does not exist, and return an empty page on any error.
+
+        The request is not retried, because servers report missing pages with all kinds of errors.
+        """
         try:
             return PendingRequest(self.run(self._page(address))).wait()
         except Exception as error:  # noqa: BLE001  aiohttp has many kinds
@@ -129,18 +138,19 @@ class WebStore(RemoteStore):
                 with open(path, "wb") as file:
                     async for piece in response.content.iter_any():
                         file.write(piece)
-                        file.flush()  # the file's size shows the progress
+                        # Flush, because the file's size serves as the progress indicator.
+                        file.flush()
                 return await self._pending_encodings(response)
 
         size = functools.partial(os.path.getsize, path)
         return self.retry(lambda: PendingRequest(self.run(write()), progress=size))
 
     def is_pattern(self) -> bool:
-        """Question marks begin a query, and brackets contain an IPv6 address."""
+        """Return whether the path contains ``*``. In a URL, ``?`` and ``[`` are not wildcards."""
         return "*" in split_address(self.path)[2].partition("/")[2]
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
-        """A server may send less than it is asked for; then the rest is requested."""
+        """Request a byte range. If the server sends only part of it, request the remainder."""
         pieces: list[bytes] = []
 
         async def data() -> bytes:
@@ -153,12 +163,13 @@ class WebStore(RemoteStore):
         return PendingRequest(self.run(data()), progress=pieces.__len__)
 
     async def _get_unchanged(self, start: int, end: int, split: FileText) -> bytes:
-        """Return the first bytes of a range, from the file as it was at submission.
+        """Return the first bytes of a range, from the version of the file that was submitted.
 
-        Another ETag means a change, or another mirror. So the request is repeated on new
-        connections, until it reaches the mirror that has the ETag of the submission.
+        A different ETag means that either the file has changed or another mirror responded. The
+        request is therefore retried on new connections until it reaches a mirror with the original
+        ETag.
         """
-        others: dict[int, int] = {}  # their dates, by their marks
+        others: dict[int, int] = {}  # unexpected ETag checksum -> modification time
 
         def is_wanted(response: _RangeResponse) -> bool:
             if response.size != split.file_size:
@@ -190,12 +201,13 @@ class WebStore(RemoteStore):
         )
 
     def check(self, split: FileText) -> None:
-        """Does nothing: each answer was checked."""
+        """Do nothing, because every response has already been validated."""
 
     async def _request(
         self, address: str, byte_range: str = "", *, keep_alive: bool = True
     ) -> WebAnswer:
-        """Send a request, and return the answer if it has data or refuses the range."""
+        """Send a request. Return the response if it has data or rejects the range; otherwise
+        raise."""
         headers = {"Range": f"bytes={byte_range}"} if byte_range else {}
         if not keep_alive:
             headers["Connection"] = "close"
@@ -217,7 +229,7 @@ class WebStore(RemoteStore):
         return answer
 
     async def _pending_encodings(self, response: Any) -> tuple[str, ...]:
-        """The answer's ``Content-Encoding``, unless the user lets aiohttp decode it."""
+        """Return the response's ``Content-Encoding``, or () if aiohttp decodes it automatically."""
         session = await self.files.set_session()
         header = response.headers.get("Content-Encoding")
         return () if session.auto_decompress else parse_encodings(header)
@@ -231,7 +243,7 @@ class WebStore(RemoteStore):
         as_range: bool = True,
         keep_alive: bool = True,
     ) -> _RangeResponse:
-        """Request a range. Its data is read only if ``is_wanted`` accepts the headers."""
+        """Request a byte range, and read the body only if ``is_wanted`` accepts the headers."""
         byte_range = f"{start}-{end - 1}" if as_range else ""
         response, redirect = await self._request(self.path, byte_range, keep_alive=keep_alive)
         async with response:
@@ -246,9 +258,11 @@ class WebStore(RemoteStore):
                 b"", size, mark, True, encodings, redirect, version, modified_ns
             )
             if response.status == 416:
-                if size is not None and size <= start:  # there are no such bytes
+                # The range starts at or beyond the end of the file.
+                if size is not None and size <= start:
                     return result._replace(encodings=())
-                response.close()  # the file may be empty, or the server may refuse all ranges
+                # The file might be empty, or the server might reject all ranges. Retry without one.
+                response.close()
                 return await self._get(start, end, as_range=False)
             if response.status == 206 and content_range:
                 if content_range[1] != str(start):
@@ -261,11 +275,12 @@ class WebStore(RemoteStore):
                     raise ConnectionError(f"the server sent nothing instead of {header}")
                 return result._replace(data=data[: end - start])
             length = response.headers.get("Content-Length", "") if response.status == 200 else ""
-            response.close()  # the whole file is on its way
+            # The server is sending the whole file, so abort the transfer.
+            response.close()
             return result._replace(size=int(length) if length.isdigit() else None, in_ranges=False)
 
 
 def _modified_ns(header: str) -> int:
-    """Return a date as a split stores it; 0 if there is none, or it does not fit."""
+    """Parse ``Last-Modified`` to nanoseconds. Return 0 if it is missing or out of range."""
     date_ns = int(parse_http_date(header)) * 10**9
     return date_ns if 0 < date_ns < 1 << 63 else 0

@@ -1,12 +1,12 @@
-"""Converts columns of Arrow to Python values without changing them.
+"""Converts Arrow columns to Python values without loss.
 
-For most types, pyarrow's ``to_pylist`` is exact. For a few it is not, or its result depends on
-whether pandas was imported: nanoseconds, times of day outside a day, and extension types such as
-the periods of pandas. Columns that contain such types are converted here, value by value.
+For most types, pyarrow's ``to_pylist`` is exact. For a few it is lossy, or its result depends on
+whether pandas was imported: nanoseconds, times of day outside the 24-hour range, and extension
+types such as pandas periods. This module converts columns that contain such types value by value.
 
 A value that Python cannot represent, such as a date after the year 9999, makes its row a bad
-record. The other rows are not affected. Times of day that Python cannot represent, and values that
-need pandas where it is missing, become placeholders (``placeholders.py``).
+record, without affecting other rows. Unrepresentable times of day, and values that need pandas if
+it is not installed, become placeholders instead (``placeholders.py``).
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from map_reduce.util import hints
 from map_reduce.util.native import compiled
 
 Converter = Callable[[Any], Any]
-"""Returns the Python value of a scalar of pyarrow."""
+"""A function that converts a pyarrow scalar to a Python value."""
 
 _VALUE_ERRORS = (ValueError, OverflowError, pa.ArrowNotImplementedError)
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 24 * 60 * 60 * 10**9
 
 CODES_FEW = 1 << 12
-"""A dictionary of this size costs little, even if it comes with few rows."""
+"""Dictionary size up to which dictionary encoding is cheap, even for a batch with few rows."""
 
 PARSED_VALUES_MIN = 1 << 6
-"""Shorter columns are not converted through text, which needs an import of about 50 ms."""
+"""Minimum column length for converting via strings, which needs an import of about 50 ms."""
 
 
 class _Column(NamedTuple):
-    """What converters need to know about their column."""
+    """The column context that converters need: its name, and a factory for pandas values."""
 
     name: Any
     pandas_value: Callable[..., Any]
@@ -52,16 +52,16 @@ class _Column(NamedTuple):
 def column_values(
     name: Any, field: Any, column: Any, problems: dict[int, str], *, to_pickle: bool = False
 ) -> list[Any]:
-    """Return the values of a column.
+    """Convert an Arrow column to a list of Python values.
 
     Args:
-        problems: gets the reason for each row whose value Python cannot represent. Such a value is
-            None in the result.
-        to_pickle: whether the values are sent to another process, which may lack pandas. Objects of
-            pandas are then made when they are unpickled.
+        problems: receives the reason for each row whose value Python cannot represent. Such values
+            are None in the result.
+        to_pickle: whether the values will be sent to another process, which might not have pandas.
+            If so, pandas objects are created only on unpickling.
 
     Raises:
-        ConfigError: this machine lacks a time zone that the values need.
+        ConfigError: a time zone that the values need is not installed on this machine.
     """
     convert = _converter(_Column(name, PandasValue if to_pickle else pandas_value), field)
     try:
@@ -69,7 +69,8 @@ def column_values(
             return _to_list(column) if convert is None else [*map(convert, column)]
         except _VALUE_ERRORS:
             return [*_one_by_one(name, column, convert or _as_py, problems)]
-    except KeyError as error:  # of zoneinfo or pytz
+    except KeyError as error:
+        # zoneinfo and pytz raise KeyError for an unknown time zone.
         raise ConfigError(
             f"column {name!r} has a time zone that is unknown here ({error}). To get or update "
             f"it, {hints.install('tzdata')}; or exclude this column"
@@ -77,8 +78,11 @@ def column_values(
 
 
 def lazy_rows(batch: Any) -> Sequence[dict[str, Any]] | None:
-    """Return rows that become dicts when they are taken; None if a row is bad, or without the
-    compiled part. Only the columns that are not plain are converted at once."""
+    """Return a sequence that converts a batch's rows to dicts on access.
+
+    Only columns that the C extension does not support are converted eagerly. Returns None if any
+    row is a bad record, or if the C extension is unavailable.
+    """
     if compiled is None:
         return None
     problems: dict[int, str] = {}
@@ -91,8 +95,11 @@ def lazy_rows(batch: Any) -> Sequence[dict[str, Any]] | None:
 
 
 def _to_list(column: Any) -> list[Any]:
-    """Return what ``to_pylist`` returns. That is slow for dates, timestamps and decimals, so
-    unless compiled code takes these, Arrow writes them as text, and Python parses it."""
+    """Return the same result as ``to_pylist``, but faster.
+
+    ``to_pylist`` is slow for dates, timestamps and decimals. If the C extension cannot convert such
+    a column, Arrow formats its values as strings, and Python parses them.
+    """
     if (plain := plain_values(column)) is not None:
         return [*plain]
     kind = column.type
@@ -137,10 +144,10 @@ def _one_by_one(
 def simplify(rows: Any, *, keeps_codes: bool = False) -> Any:
     """Return a record batch or table with the same values, in types that convert faster.
 
-    Dictionaries are decoded, and nanoseconds become microseconds in columns where this is exact.
+    Dictionaries are decoded, and nanoseconds become microseconds in columns where that is lossless.
 
     Args:
-        keeps_codes: leave the columns for which :func:`has_text_codes` holds.
+        keeps_codes: do not decode the columns for which :func:`has_text_codes` is true.
     """
     fields = []
     columns = []
@@ -153,7 +160,7 @@ def simplify(rows: Any, *, keeps_codes: bool = False) -> Any:
 
 
 def has_text_codes(column: Any) -> bool:
-    """Whether an array consists of codes for a small dictionary of texts, which a scanner reads."""
+    """Return whether an array is encoded with a small string dictionary that scanners can read."""
     if not types.is_dictionary(column.type):
         return False
     texts = column.dictionary
@@ -163,12 +170,13 @@ def has_text_codes(column: Any) -> bool:
 
 
 def simplify_column(column: Any) -> Any:
-    """Do what :func:`simplify` does, for one column."""
+    """Like :func:`simplify`, but for a single column."""
     kind = _simple_type(column.type)
     try:
         return column if kind == column.type else column.cast(kind)
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError):
-        return column  # digits would be lost, or pyarrow has no such cast
+        # The cast would lose precision, or pyarrow does not support it.
+        return column
 
 
 def _simple_type(kind: Any) -> Any:
@@ -203,7 +211,8 @@ def _converter(column: _Column, field: Any) -> Converter | None:
             if convert_storage is None
             else _nullable(lambda scalar: convert_storage(scalar.value))
         )
-    if name := metadata.get(b"ARROW:extension:name"):  # this process has not registered the type
+    # An extension type that this process has not registered appears only in the metadata.
+    if name := metadata.get(b"ARROW:extension:name"):
         parameters = metadata.get(b"ARROW:extension:metadata", b"")
         return _extension_converter(column, name.decode(), parameters, kind)
     return _type_converter(column, kind)
@@ -216,7 +225,7 @@ def _nullable(convert: Converter) -> Converter:
 def _extension_converter(
     column: _Column, name: str, parameters: bytes, storage: Any
 ) -> Converter | None:
-    """Return the converter for the stored values of an extension type."""
+    """Return the converter for an extension type's storage values."""
     if types.is_dictionary(storage):
         convert_value = _extension_converter(column, name, parameters, storage.value_type)
         return (
@@ -279,7 +288,7 @@ def _time(column: _Column, unit_ns: int, scalar: Any) -> Any:
 
 
 def _with_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any:
-    """Return a datetime or timedelta; pandas' subclass of it only if the value needs that."""
+    """Return a datetime or timedelta, or the pandas subclass if the value has nanoseconds."""
     microseconds, rest = divmod(scalar.value, 1000)
     coarse = pa.scalar(microseconds, in_microseconds).as_py()
     if not rest:

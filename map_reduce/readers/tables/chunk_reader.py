@@ -1,12 +1,13 @@
-"""Fetches the neighbouring column chunks of a remote Parquet file together.
+"""Coalesces reads of adjacent column chunks in a remote Parquet file.
 
-pyarrow asks for one chunk after another. Its own ``pre_buffer`` holds all that one call reads: that
-is either a request for each small row group, or unbounded memory. Here, the first read of a chunk
-fetches its whole *run* of neighbours, and each chunk is dropped when pyarrow has taken it.
+pyarrow requests one chunk at a time. Its ``pre_buffer`` option buffers everything that one call
+reads, which means either one request per small row group, or unbounded memory. Here, the first read
+of a chunk fetches its whole *run* of adjacent chunks, and each chunk is freed once pyarrow has
+consumed it.
 
-If a row group is too large for memory, or other tasks read it too, its runs are on the node's disk
-instead (``storage/shared_ranges.py``). There, they are cut into ranges of equal size, so that a
-request ends in time and fits in memory however large a chunk is.
+If a row group is too large for memory, or other tasks read it too, its runs are stored on the
+node's disk instead (``storage/shared_ranges.py``). They are then divided into ranges of equal size,
+so that each request finishes within the timeout and fits in memory, however large a chunk is.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from map_reduce.errors import InputUnreadableError
 RUN_BYTES_MAX = 32 << 20
 
 GAP_BYTES_MAX = 8 << 10
-"""Unneeded bytes between two chunks that cost less than another request."""
+"""Maximum gap between two chunks that is cheaper to download than to send another request."""
 
 
 class RangeSource(Protocol):
-    """A remote file (``storage/range_reader.py``)."""
+    """The interface of a remote file that supports range reads (``storage/range_reader.py``)."""
 
     def read_at(self, offset: int, size: int) -> bytes: ...
 
@@ -42,11 +43,11 @@ def _list_runs(chunks: Iterable[range], run_bytes: float) -> list[list[range]]:
 
 
 class ChunkReader:
-    """Reads a file in requests of up to ``run_bytes``.
+    """Reads a remote file's column chunks in requests of up to ``run_bytes``.
 
     Args:
-        chunks: those that can be held in memory.
-        shared_groups: the needed chunks of each row group that goes to the disk.
+        chunks: the byte ranges of the chunks that can be buffered in memory.
+        shared_groups: the required chunks of each row group that is buffered on disk.
     """
 
     def __init__(
@@ -57,9 +58,9 @@ class ChunkReader:
         run_bytes: int,
     ) -> None:
         self._file = file
-        # By the start of each chunk that is not fetched.
+        # Maps the offset of each unfetched chunk to its run.
         self._runs = {chunk.start: run for run in _list_runs(chunks, run_bytes) for chunk in run}
-        self._fetched: dict[int, bytes] = {}  # by their starts
+        self._fetched: dict[int, bytes] = {}  # offset -> data
         self._shared = [
             range(start, min(start + run_bytes, run[-1].stop))
             for group in shared_groups
@@ -68,11 +69,12 @@ class ChunkReader:
         ]
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """See :class:`OpenFile`."""
+        """Read up to ``size`` bytes at an offset, using buffered chunks where possible."""
         try:
             data = self._read_shared(offset, size) or self._read_held(offset, size)
         except InputUnreadableError:
-            # On a slow link, only smaller requests end in time. Other errors come again.
+            # On a slow link, only smaller requests finish in time, so stop coalescing. Any other
+            # error recurs in the direct read below.
             self._runs.clear()
             self._shared.clear()
             data = b""

@@ -1,17 +1,18 @@
-"""Opens a Parquet or Arrow file, so that it can be cut at any place like text.
+"""Opens a Parquet or Arrow file so that it can be split at any byte offset, like a text file.
 
-Such a file stores rows in groups, and lists their positions at its end. To cut it like text, each
-place in the file represents a row: the groups cover its whole length, each in proportion to its
-data, with its rows spread evenly. So a part of the file has the rows between its two ends, and no
-row numbers have to be sent::
+Such a file stores rows in groups, and lists their positions in its footer. To split it like text,
+each offset in the file is mapped to a row: the groups cover the file's whole length in proportion
+to their sizes, and each group's rows are spread evenly. A split thus contains the rows between its
+two offsets, and no row numbers have to be sent::
 
-    file    ├──────────────┬───────────────────────┤     places 0 … size
+    file    ├──────────────┬───────────────────────┤     offsets 0 … size
     groups        0        │           1
     rows    0     20     40│40                   90
-    parts   ├───────┼──────┼───────────┼───────────┤
+    splits  ├───────┼──────┼───────────┼───────────┤
 
-Pages inside a group cannot be found separately. So a worker whose part begins inside a group reads
-the group's first rows too, and skips them. That is fast compared to making dicts of rows.
+Pages within a group cannot be located individually. A worker whose split starts inside a group
+therefore reads and discards the group's earlier rows. That is fast compared to converting rows to
+dicts.
 """
 
 from __future__ import annotations
@@ -38,15 +39,15 @@ BUFFER_BYTES = 1 << 20
 
 
 REMOTE_BUFFER_BYTES = 8 << 20
-"""How much to read at a time for each column. More for stores, where each read is a request."""
+"""Read buffer size per column for remote files. It is larger because each read is a request."""
 
 
 SHARED_BYTES_MIN = 1 << 20
-"""If a smaller group is cut, fetching it twice costs less than a request of its own."""
+"""Size below which fetching a split row group twice is cheaper than a separate shared request."""
 
 
 CODE_BYTES_MAX = 1.5
-"""A column of text with fewer bytes for each row consists of codes for a small dictionary."""
+"""Bytes per row below which a string column is assumed to be encoded with a small dictionary."""
 
 
 _OTHER_TABLES = (
@@ -61,15 +62,16 @@ _OTHER_TABLES = (
 
 
 def batch_bytes(batch: Any) -> int:
-    """Return the size of the data in a record batch."""
+    """Return the size in bytes of a record batch's data."""
     try:
         return int(batch.nbytes)
-    except import_pyarrow().ArrowException:  # some releases fail for a part of some types
+    except import_pyarrow().ArrowException:
+        # In some pyarrow releases, nbytes fails for slices of certain types.
         return int(batch.get_total_buffer_size())
 
 
 class _PyarrowSource:
-    """A file, with the methods that pyarrow needs."""
+    """A file-like adapter that provides the methods that pyarrow needs."""
 
     closed = False
 
@@ -98,20 +100,21 @@ class _PyarrowSource:
         return True
 
     def close(self) -> None:
-        """Does nothing: the code that opened the file closes it."""
+        """Do nothing, because the code that opened the file closes it."""
 
 
 class TableFile:
-    """A Parquet or Arrow file, as a sequence of row groups.
+    """A Parquet or Arrow file, viewed as a sequence of row groups.
 
     Args:
-        sizes: the size of each group, in any unit.
+        sizes: the size of each row group, in any unit.
 
     Attributes:
-        names: the names of its columns.
-        wanted_names: the user's spelling for each of the chosen columns, if one differs.
-        metadata: that of a Parquet file's schema.
-        schema: the fields that it stores.
+        names: the column names.
+        wanted_names: maps each selected column to the user's spelling, if any spelling differs.
+        metadata: the schema metadata of a Parquet file.
+        schema: the fields that the file stores.
+        places: the offsets that represent the boundaries of the row groups.
     """
 
     names: list[str]
@@ -130,39 +133,43 @@ class TableFile:
         raise NotImplementedError
 
     def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
-        """Yield the record batches of a group."""
+        """Yield the record batches of a row group."""
         raise NotImplementedError
 
     def select(self, columns: tuple[str, ...]) -> None:
-        """Let :meth:`read` leave out the other columns."""
+        """Restrict :meth:`read` to the given columns."""
         raise NotImplementedError
 
     def measure_rows(self, first_bytes: int) -> None:
-        """Let :meth:`read` begin a group with a batch of this size, and size the others by the rows
-        that it has seen. In a file, a long value that repeats takes almost no space."""
+        """Make :meth:`read` adapt its batch size to the rows that it has decoded.
+
+        Each group starts with a batch of about ``first_bytes``. The stored size is a poor estimate,
+        because a long value that repeats takes almost no space in the file.
+        """
         self._first_bytes = first_bytes
 
     def keep_dictionaries(self, columns: list[str]) -> None:
-        """Let :meth:`read` give these columns as dictionaries, if that saves time."""
+        """Make :meth:`read` keep these columns dictionary-encoded, if that is faster."""
 
     def plan_requests(self, file: RangeSource, start: int, end: int, run_bytes: int) -> None:
-        """Let :meth:`read` fetch the selected columns between two places in few requests."""
+        """Make :meth:`read` coalesce its requests for the selected columns between two offsets."""
 
     def _list_groups(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the groups between two places, each with the places at its two ends."""
+        """Yield the index, start and end of each row group that overlaps a byte range."""
         for group, (begin, after) in enumerate(pairwise(self.places)):
             if not (begin >= end or begin < start >= after):
                 yield group, begin, after
 
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
-        """Make a column of a named ``RangeIndex``, which pandas stores only as metadata.
+        """Add a column for a named ``RangeIndex``, which pandas stores only as metadata.
 
-        As in pandas, it is ignored if the file has another number of rows: then the metadata was
-        copied from a larger table.
+        As in pandas, the index is ignored if its length differs from the file's row count, which
+        means that the metadata was copied from a larger table.
         """
         try:
             metadata = schema.pandas_metadata or {}
-        except ValueError:  # it is not JSON, but the columns themselves can be read
+        except ValueError:
+            # The metadata is not valid JSON, but the columns are still readable.
             return
         for index in metadata.get("index_columns", ()):
             if not isinstance(index, dict) or index.get("name") is None:
@@ -176,7 +183,7 @@ class TableFile:
                 self._index = (name, values)
 
     def _with_index(self, group: int, batches: Iterator[Any]) -> Iterator[Any]:
-        """Yield the batches of a group, with the column of :meth:`add_range_index`."""
+        """Yield a row group's batches, with the column from :meth:`add_range_index` appended."""
         if self._index is None:
             yield from batches
             return
@@ -187,7 +194,8 @@ class TableFile:
             row += len(batch)
 
     def parts(self, pieces: int, group_parts: int) -> list[tuple[int, int]]:
-        """About ``pieces`` even parts, each as (place, number of the first row)."""
+        """Divide the file into about ``pieces`` even splits. Return each one's offset and first
+        row."""
         size = self.places[-1]
         cuts: list[tuple[int, int]] = []
         number = 0
@@ -210,9 +218,12 @@ class TableFile:
     def batches(
         self, start: int, end: int, piece_bytes: int, rows_max: int
     ) -> Iterator[tuple[Any, int]]:
-        """Yield the record batches between two places, each with the place after it. Columns that
-        ``save`` has written get back the types of their values."""
-        from map_reduce.writers.type_metadata import has_note, restore_batch  # it needs pyarrow
+        """Yield the record batches between two offsets, each with its end offset.
+
+        Columns that ``save`` wrote are restored to their original value types.
+        """
+        # Imported lazily, because the module needs pyarrow.
+        from map_reduce.writers.type_metadata import has_note, restore_batch
 
         has_notes = any(map(has_note, self.schema))
         for group, begin, after in self._list_groups(start, end):
@@ -296,12 +307,13 @@ class _ParquetTable(TableFile):
                 chunks += own
             elif DOWNLOADS.get():
                 shared_groups.append(own)
-            else:  # larger chunks are read one buffer at a time
+            else:
+                # Larger chunks are read one buffer at a time.
                 chunks += (one for one in own if len(one) <= min(run_bytes, REMOTE_BUFFER_BYTES))
         self._source.read_at = ChunkReader(file, chunks, shared_groups, run_bytes).read_at
 
     def _list_chunks(self, column: str) -> list[Any]:
-        """Return the metadata of a column in each group; [] if it is nested."""
+        """Return a column's chunk metadata for each row group, or [] if the column is nested."""
         found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
         return [group.column(found[0]) for group in self._groups] if len(found) == 1 else []
 
@@ -319,7 +331,7 @@ class _ParquetTable(TableFile):
         return repair_overflows(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
 
     def _resize(self, batches: Iterator[Any], piece_bytes: int, rows_max: int) -> Iterator[Any]:
-        """Yield the batches, and let each one decide the length of the next."""
+        """Yield the batches, using the size of each to choose the length of the next."""
         for batch in batches:
             rows = piece_bytes * batch.num_rows // (batch_bytes(batch) + 1)
             self._file.reader.set_batch_size(max(1, min(rows_max, rows)))
@@ -328,7 +340,8 @@ class _ParquetTable(TableFile):
 
 def _locate_chunk(chunk: Any, file_size: int) -> range:
     start = chunk.dictionary_page_offset or chunk.data_page_offset
-    return range(file_size)[start : start + chunk.total_compressed_size]  # it can be damaged
+    # Clamp the range to the file, because the metadata might be corrupt.
+    return range(file_size)[start : start + chunk.total_compressed_size]
 
 
 class _ArrowTable(TableFile):
@@ -366,11 +379,16 @@ class _ArrowTable(TableFile):
 def open_table(
     file: OpenFile | RangeSource, split: FileText, columns: tuple[str, ...]
 ) -> TableFile:
-    """Open a file. Raises InputUnreadableError if it is no such file, or lacks columns."""
+    """Open a Parquet or Arrow file.
+
+    Raises:
+        InputUnreadableError: the file has another format, or a requested column is missing.
+    """
     path = split.path
     size = split.file_size
     is_remote = not isinstance(file, OpenFile)
-    # A Parquet file ends as it begins. Its end is needed anyway, so this saves a request.
+    # Parquet has the same magic bytes at both ends. The footer is needed anyway, so checking the
+    # end saves a request.
     ends_as_parquet = is_remote and file.read_at(max(0, size - 4), 4) == b"PAR1"
     first = b"PAR1" if ends_as_parquet else file.read_at(0, 512)
     source = _PyarrowSource(file, size)
@@ -409,12 +427,13 @@ def open_table(
 
 @contextmanager
 def reporting_damage(path: str) -> Iterator[None]:
-    """Turn the errors of pyarrow into an InputUnreadableError that names the file."""
+    """Convert pyarrow's exceptions to an InputUnreadableError that names the file."""
     try:
         yield
     except (MapReduceError, MemoryError):
         raise
-    except Exception as error:  # of pyarrow, which has several kinds
+    except Exception as error:
+        # pyarrow raises several exception types.
         if isinstance(error, OSError) and error.errno:
             raise InputUnreadableError(f"cannot read {path!r}: {error}") from error
         raise InputUnreadableError(f"{path!r} is damaged or incomplete: {error}") from error

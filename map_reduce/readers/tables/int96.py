@@ -1,12 +1,12 @@
-"""Reads the INT96 timestamps that Spark, Hive and Impala write into Parquet files.
+"""Reads the INT96 timestamps that Spark, Hive and Impala write to Parquet files.
 
-These have nanoseconds and any year, but pyarrow reads them into 64 bits. As nanoseconds, the years
-outside 1677 to 2262 overflow without an error; as microseconds, the last digits are lost. So such
-columns are read in both units, and each row gets the unit that fits its values.
+INT96 has nanosecond precision for any year, but pyarrow reads it into 64 bits. In nanoseconds,
+years outside 1677 to 2262 overflow silently. In microseconds, the last digits are lost. Such
+columns are therefore read in both units, and each row uses the unit that fits its values.
 
-Some releases of pyarrow write times before 1970 with a negative time of day. Such a time is right
-as nanoseconds, but 584 years too late as microseconds. It can be recognized: the far dates that
-pyarrow writes are always whole microseconds, and this one is not.
+Some pyarrow releases write times before 1970 with a negative time of day. Such a time is correct in
+nanoseconds, but 584 years too late in microseconds. It can be recognized because it is not a whole
+number of microseconds, whereas the distant dates that pyarrow writes always are.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ import pyarrow as pa
 from pyarrow import compute, types
 
 _MICROSECONDS_MAX = (1 << 63) // 1000 - 1
-"""The distance from 1970 up to which nanoseconds fit in 64 bits."""
+"""Maximum number of microseconds from 1970 for which nanoseconds fit in 64 bits."""
 
 
 def overflowing_columns(file: Any, coarse: Any) -> list[str]:
-    """Return the names of the columns in which nanoseconds can overflow.
+    """Return the names of the columns in which nanosecond timestamps can overflow.
 
     Args:
         file: a Parquet file that reads INT96 as nanoseconds.
-        coarse: the same file, as microseconds.
+        coarse: the same file, opened to read INT96 as microseconds.
     """
     fields = zip(file.schema_arrow, coarse.schema_arrow, strict=True)
     names = [fine.name for fine, other in fields if fine.type != other.type]
@@ -44,25 +44,26 @@ def overflowing_columns(file: Any, coarse: Any) -> list[str]:
 
 
 def is_from_pyarrow(file: Any) -> bool:
-    """Whether pyarrow, or the C++ library behind it, has written this Parquet file."""
+    """Return whether a Parquet file was written by pyarrow or its underlying C++ library."""
     return (file.metadata.created_by or "").startswith("parquet-cpp")
 
 
 def repair_overflows(
     batches: Iterable[Any], in_microseconds: Iterator[Any], *, from_pyarrow: bool
 ) -> Iterator[Any]:
-    """Yield the rows of record batches, with microseconds where nanoseconds have overflowed.
+    """Yield the batches, substituting microsecond values where nanoseconds have overflowed.
 
     Args:
-        batches: the rows, with INT96 as nanoseconds.
-        in_microseconds: batches of the same rows, with only the doubtful columns.
+        batches: the rows, with INT96 read as nanoseconds.
+        in_microseconds: the same rows in microseconds, with only the columns that can overflow.
     """
     for coarse, batch in _side_by_side(in_microseconds, iter(batches)):
         yield from _repair(batch, coarse, from_pyarrow)
 
 
 def _side_by_side(batches: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield pairs of batches with the same rows, even if the two readers cut them differently."""
+    """Yield pairs of batches with the same rows, even if the two readers use different batch
+    sizes."""
     other = None
     for batch in batches:
         while batch.num_rows:
@@ -92,7 +93,7 @@ def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
 
 
 def _timestamps(fine: Any, coarse: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield the INT96 values inside a column, as numbers of nanoseconds and of microseconds."""
+    """Yield each INT96 array nested in a column, as integer nanoseconds and microseconds."""
     kind = fine.type
     if kind == coarse.type:
         return
@@ -108,15 +109,17 @@ def _children(array: Any) -> list[Any]:
         return [array.storage]
     if types.is_struct(array.type):
         return list(array.flatten())
-    if types.is_map(array.type):  # maps cannot be flattened
+    # Map arrays do not support flatten().
+    if types.is_map(array.type):
         start, end = array.offsets[0].as_py(), array.offsets[-1].as_py()
         return [array.values.slice(start, end - start)]
     return [array.flatten()]
 
 
 def _needed_units(nanoseconds: Any, microseconds: Any, from_pyarrow: bool) -> tuple[bool, bool]:
-    """Whether some values are right only as microseconds, and whether some only as nanoseconds."""
-    is_whole = compute.equal(nanoseconds, compute.multiply(microseconds, 1000))  # both overflow
+    """Return whether any value is correct only in microseconds, and any only in nanoseconds."""
+    # Both sides of the comparison wrap around in the same way if they overflow.
+    is_whole = compute.equal(nanoseconds, compute.multiply(microseconds, 1000))
     overflows = compute.greater(compute.abs(microseconds), _MICROSECONDS_MAX)
     if from_pyarrow:
         overflows = compute.and_(overflows, is_whole)

@@ -1,4 +1,4 @@
-"""Writes and reads the columns in the names of a partitioned table's folders, as in Hive."""
+"""Formats and parses Hive-style partition folder names, such as ``year=2026``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 NAME_BYTES_MAX = 255
 
 TYPES_KEY = b"map_reduce.partition_types"
-"""The metadata of a saved Parquet file that lists the name and type of each partition column."""
+"""Metadata key under which a saved Parquet file lists its partition columns' names and types."""
 
 PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
     "str": str,
@@ -33,18 +33,20 @@ PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
     "bool": "true".__eq__,
     "date": date.fromisoformat,
 }
-"""The types that ``save`` writes into the names of folders, and how they are read."""
+"""Maps each type that ``save`` writes into folder names to its parser."""
 
 
 @lru_cache(maxsize=4096, typed=True)
 def name_partition_folder(column: str, value: Any) -> str:
-    """Return a name such as ``year=2026/``. Raises ValueError if no name can hold the value."""
+    """Return a folder name such as ``year=2026/``. Raise ValueError if the value cannot be
+    encoded."""
     if value == _HIVE_NULL:
         raise ValueError(f"the text {_HIVE_NULL} stands for None in folder names")
     text = _HIVE_NULL if value is None else quote(str(value), safe="")
     if isinstance(value, bool):
         text = text.lower()
-    elif text.lower() == "null":  # DuckDB would read None
+    # Escape the first letter, because DuckDB would otherwise read the value as NULL.
+    elif text.lower() == "null":
         text = f"%{ord(text[0]):X}{text[1:]}"
     elif is_reserved_name(f"{column}={text}") and text.endswith("."):
         text = f"{text[:-1]}%2E"
@@ -56,24 +58,25 @@ def name_partition_folder(column: str, value: Any) -> str:
 def restore_types(
     columns: dict[str, Any], path: str, metadata: Mapping[bytes, bytes] | None
 ) -> dict[str, Any]:
-    """Return the partition columns of a file, with the types that ``save`` has noted in it."""
+    """Convert a file's partition values to the types that ``save`` recorded in its metadata."""
     texts = {unquote(name): unquote(text) for name, text in _PARTITION_FOLDER.findall(path)}
     restored = dict(columns)
     for name, kind in json.loads((metadata or {}).get(TYPES_KEY, b"[]")):
         if columns.get(name) is not None and kind in PARTITION_TYPES:
-            with contextlib.suppress(ValueError):  # the folder was renamed
+            # Parsing can fail if the folder was renamed.
+            with contextlib.suppress(ValueError):
                 restored[name] = PARTITION_TYPES[kind](texts[name])
     return restored
 
 
 def find_partition_texts(path: str) -> dict[str, str | None]:
-    """Return the columns in the names of a file's folders, with their values as text."""
+    """Return the partition columns in a file's path, with their values as strings."""
     texts = {unquote(name): unquote(text) for name, text in _PARTITION_FOLDER.findall(path)}
     return {name: None if text == _HIVE_NULL else text for name, text in texts.items()}
 
 
 def find_text_partitions(paths: Iterable[str]) -> tuple[str, ...]:
-    """Return the partition columns that are numbers in some paths, and text in others."""
+    """Return the partition columns that are integers in some paths and strings in others."""
     kinds: dict[str, set[type]] = {}
     for folder in {path.rpartition("/")[0] for path in paths}:
         for name, value in parse_partition_columns(f"{folder}/", None, ()).items():
@@ -84,14 +87,14 @@ def find_text_partitions(paths: Iterable[str]) -> tuple[str, ...]:
 def parse_partition_columns(
     path: str, wanted: Sequence[str] | None, known: Sequence[str], texts: Sequence[str] = ()
 ) -> dict[str, int | str | None]:
-    """Return the columns in the names of folders, such as ``year=2024/month=2/``.
+    """Parse the partition columns in folder names such as ``year=2024/month=2/``.
 
-    Spark, Dask and others leave these columns out of the files.
+    Spark, Dask and other tools omit these columns from the files themselves.
 
     Args:
-        wanted: names of columns; None: all.
-        known: the columns in the file itself.
-        texts: see :func:`find_text_partitions`.
+        wanted: the names of the columns to return, or None for all.
+        known: the columns in the file itself, which are not returned.
+        texts: the columns to keep as strings (see :func:`find_text_partitions`).
     """
     columns: dict[str, int | str | None] = {}
     for name, text in _PARTITION_FOLDER.findall(path):

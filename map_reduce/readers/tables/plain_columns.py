@@ -1,4 +1,4 @@
-"""Converts columns of the usual types in compiled code (``native/arrow_values.c``)."""
+"""Converts Arrow columns of common types with the C extension (``native/arrow_values.c``)."""
 
 from __future__ import annotations
 
@@ -15,9 +15,12 @@ _PLACES_OF_UNITS = {"s": 0, "ms": 3, "us": 6}
 
 
 def plain_values(column: Any) -> Sequence[Any] | None:
-    """Return a sequence of what ``to_pylist`` returns, which makes each value when it is taken.
-    None if the column's type or a value is not plain."""
-    if compiled is None or not hasattr(column, "buffers"):  # it has chunks
+    """Return a lazy sequence of the values that ``to_pylist`` would return.
+
+    Returns None if the C extension does not support the column's type or one of its values.
+    """
+    # Chunked arrays have no buffers() method.
+    if compiled is None or not hasattr(column, "buffers"):
         return None
     if (layout := _describe(column.type)) is None:
         return None
@@ -28,7 +31,7 @@ def plain_values(column: Any) -> Sequence[Any] | None:
 
 
 def has_valid_texts(column: Any) -> bool:
-    """Whether all texts of a column are UTF-8."""
+    """Return whether all strings in a column are valid UTF-8."""
     try:
         column.validate(full=True)
     except ArrowInvalid:
@@ -37,20 +40,21 @@ def has_valid_texts(column: Any) -> bool:
 
 
 def is_extension(field: Any) -> bool:
-    """Whether a field has an extension type, even if this process has not registered it."""
+    """Return whether a field has an extension type, even if this process has not registered it."""
     is_named = b"ARROW:extension:name" in (field.metadata or {})
     return is_named or isinstance(field.type, BaseExtensionType)
 
 
 def _describe(kind: Any) -> tuple[str, int, int, type | None] | None:
-    """Return the letter of a type, the bytes of each entry, its decimal places, and its class."""
+    """Return an Arrow type's code letter, item size, decimal places and Python class, or None."""
     if types.is_integer(kind):
         return "i" if types.is_signed_integer(kind) else "u", kind.bit_width // 8, 0, None
     if types.is_float64(kind) or types.is_float32(kind):
         return "f", kind.bit_width // 8, 0, None
     if types.is_string(kind) or types.is_large_string(kind):
         return "s", 4 if types.is_string(kind) else 8, 0, None
-    if str(kind) == "string_view":  # older releases lack a test for it
+    # Older pyarrow releases have no is_string_view().
+    if str(kind) == "string_view":
         return "v", 16, 0, None
     if types.is_date32(kind):
         return "d", 4, 0, date

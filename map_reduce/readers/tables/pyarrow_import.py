@@ -1,4 +1,4 @@
-"""Imports the optional package pyarrow, for the readers that need it."""
+"""Imports the optional dependency pyarrow for the readers that need it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Reads the rows of Parquet and Arrow files as records.
 
-The rows of a file (``files.py``) are passed on in *frames*, here and in the ring. A frame has
-the number of its rows and bytes, followed by an Arrow stream with the rows.
+A file's rows (``files.py``) are passed around in *frames*, both here and in the DHT. A frame
+consists of a header with its row and byte counts, followed by an Arrow IPC stream with the rows.
 
 This module is imported only if there are tables to read.
 """
@@ -26,8 +26,11 @@ from map_reduce.readers.text.lines import Lines, PieceAt, Undecodable
 from map_reduce.util.column_names import find_name
 
 GROUP_PARTS_MAX = 8
-"""At how many places in a group a split can begin. The cache's keys have these places, so they must
-stay. It does not limit the workers, which share a slow split."""
+"""Maximum number of offsets per row group at which a split can start.
+
+Cache keys contain these offsets, so the value must not change. It does not limit parallelism,
+because idle workers take over part of a slow split.
+"""
 
 
 ROWS_MAX, BATCH_ROWS_MAX = 1 << 13, 1 << 16
@@ -42,7 +45,7 @@ _FRAME_HEADER = struct.Struct("<QQ")
 
 
 class TableRows(RecordKind):
-    """Rows as dicts by column names."""
+    """The reader for Parquet and Arrow files, which yields rows as dicts keyed by column name."""
 
     unit = "row"
     is_text = False
@@ -58,11 +61,11 @@ class TableRows(RecordKind):
         whole_groups: bool = False,
         merges: bool = False,
     ) -> list[tuple[int, int]]:
-        """About ``pieces`` even parts, each as (place, number of the first row).
+        """Divide a file into about ``pieces`` even splits. Return each one's offset and first row.
 
         Args:
-            merges: join the parts that begin in the same group. Each of them would read it from
-                its beginning, so damage costs the same rows either way.
+            merges: merge the splits that start in the same row group. Each of them would read the
+                group from its start, so corruption loses the same rows either way.
         """
         table = open_table(file, whole, self.rows.columns)
         starts = table.parts(pieces, 1 if self.batches or whole_groups else GROUP_PARTS_MAX)
@@ -77,13 +80,15 @@ class TableRows(RecordKind):
         needed: tuple[str, ...] | None = None,
         may_grow: bool = False,
     ) -> Iterator[PieceAt]:
-        """Yield the rows of a split as frames of about ``piece_bytes`` or more.
+        """Yield a split's rows as frames of about ``piece_bytes`` or more.
 
         Args:
-            needed: if the rows have all these columns, the others are left out. Unless it is None,
-                the rows are for a scanner, which is faster with long batches and codes for texts.
-            may_grow: whether frames can be larger, as they become no blocks. The cache finds blocks
-                by their bytes, so their size is a stored format.
+            needed: the columns that a scanner needs, or None if there is no scanner. If the table
+                has all of them, the other columns are omitted. Scanners are faster with long
+                batches and dictionary-encoded strings.
+            may_grow: whether frames can be larger, because they will not be stored as blocks. The
+                cache identifies blocks by their contents, so the size of a block's frames is part
+                of the stored format.
         """
         columns = self.rows.columns
         table = open_table(file, split, columns)
@@ -97,7 +102,8 @@ class TableRows(RecordKind):
             columns = needed
             table.select(columns)
         checked: set[str] = set()
-        from map_reduce.readers.tables import arrow_values, unread_columns  # they need pyarrow
+        # Imported lazily, because these modules need pyarrow.
+        from map_reduce.readers.tables import arrow_values, unread_columns
 
         if self.rows.unread and not (is_narrow or self.batches):
             checked = unread_columns.leave_out(table, columns, self.rows)
@@ -108,7 +114,8 @@ class TableRows(RecordKind):
         )
         partition_values = restore_types(partition_values, split.path, table.metadata)
         if self.rows.partitions:
-            from map_reduce.readers.named_partitions import read_partition_scalars  # seldom needed
+            # Imported lazily, because it is rarely needed.
+            from map_reduce.readers.named_partitions import read_partition_scalars
 
             named = read_partition_scalars(split.path, self.rows)
             partition_values |= {name: named[name] for name in named.keys() & partition_values}
@@ -117,7 +124,8 @@ class TableRows(RecordKind):
             rows_max = BATCH_ROWS_MAX
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
-            # A row's size counts all columns, but those that are read can be the large ones.
+            # The estimated row size covers all columns, so scale the batch up if only some are
+            # read. The factor is capped, because the columns that are read might be the large ones.
             factor = max(1, min(len(table.names) // read_count, BATCH_FACTOR))
             if may_grow:
                 table.measure_rows(factor * piece_bytes)
@@ -128,7 +136,8 @@ class TableRows(RecordKind):
         pending_bytes = pending_place = place = 0
         with reporting_damage(split.path):
             if not isinstance(file, OpenFile):
-                run_bytes = RUN_BYTES_MAX if may_grow else piece_bytes  # a sample needs little
+                # A sample needs little data, so it uses smaller requests.
+                run_bytes = RUN_BYTES_MAX if may_grow else piece_bytes
                 table.plan_requests(file, split.start, split.end, run_bytes)
             for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):
                 if checked:
@@ -158,7 +167,7 @@ class TableRows(RecordKind):
                 yield _encode_frame(pending), place - split.start
 
     def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        """Yield complete frames. Those of a block come in pieces of any size."""
+        """Yield complete frames. Data from a block is read in chunks of arbitrary size."""
         pending = bytearray()
         for data, bytes_in in pieces:
             if not pending and len(data) >= _FRAME_HEADER.size and len(data) == _frame_bytes(data):
@@ -176,7 +185,8 @@ class TableRows(RecordKind):
     ) -> Iterator[NumberedRecords]:
         number = first_line
         import_pyarrow()
-        from map_reduce.readers.tables.arrow_values import lazy_rows  # needs pyarrow
+        # Imported lazily, because the module needs pyarrow.
+        from map_reduce.readers.tables.arrow_values import lazy_rows
 
         for batch, bytes_in in read_record_batches(lines, pieces):
             if self.batches:
@@ -199,20 +209,21 @@ class TableRows(RecordKind):
 
 
 class TableBatches(TableRows):
-    """Many rows at a time, as record batches of pyarrow."""
+    """The reader for Parquet and Arrow files that yields whole pyarrow record batches."""
 
     batches = True
 
 
 def read_record_batches(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[tuple[Any, int]]:
-    """Yield the record batches in frames, each with how many bytes of the split were read."""
+    """Decode frames into record batches, and yield each with the number of split bytes read."""
     for frame, bytes_in in TableRows(lines.format.rows).whole(lines, pieces):
         for batch in _decode_frame(frame):
             yield batch, bytes_in
 
 
 def to_dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
-    """Return the rows of a batch; :class:`Undecodable` for bad ones, if ``lines`` keep those."""
+    """Convert a batch to dicts. If ``lines.keep_bad`` is set, bad rows become
+    :class:`Undecodable`."""
     from map_reduce.readers.tables.arrow_values import column_values
 
     problems: dict[int, str] = {}
@@ -230,7 +241,7 @@ def to_dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
 
 
 def _encode_frame(batches: list[Any]) -> bytes:
-    """Return a frame with the rows of these record batches."""
+    """Serialize record batches into one frame."""
     pa = import_pyarrow()
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, batches[0].schema) as stream:
@@ -241,7 +252,7 @@ def _encode_frame(batches: list[Any]) -> bytes:
 
 
 def _frame_bytes(frame: bytes | bytearray) -> int:
-    """Return the length of a frame, of which at least the header is there."""
+    """Return a frame's total length, given at least its header."""
     return _FRAME_HEADER.size + int(_FRAME_HEADER.unpack_from(frame)[1])
 
 

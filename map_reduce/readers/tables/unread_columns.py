@@ -1,9 +1,9 @@
-"""Leaves out the columns of a table that no step of a pipeline can see.
+"""Skips the table columns that no step of a pipeline uses (column pruning).
 
-They are not read, as with ``columns=``. But a run that skips bad records counts a row as bad for a
-value in any column, and other runs store their outputs for it in the cache. There, these columns
-are read and checked in Arrow's form. If that leaves a doubt, a column stays in the batch, and is
-converted like the others.
+Normally these columns are not read at all, as with ``columns=``. However, a run that skips bad
+records treats a row as bad if any column has an invalid value, and other runs cache their outputs
+for such a run to reuse. In those cases, the columns are read and validated in the Arrow format. If
+the validation is inconclusive, the column stays in the batch and is converted like the others.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from map_reduce.readers.tables.files import TableFile
 from map_reduce.readers.tables.plain_columns import has_valid_texts, is_extension, plain_values
 
 _FIRST_DAY, _LAST_DAY = -719_160, 2_932_894
-"""The days since 1970 that are in the years 1 to 9999 in every time zone."""
+"""The range of days since 1970 that fall within the years 1 to 9999 in every time zone."""
 
 _UNITS_IN_DAY = {"s": 86_400, "ms": 86_400 * 10**3, "us": 86_400 * 10**6, "ns": 86_400 * 10**9}
 
@@ -30,16 +30,17 @@ _ALWAYS_VALID = (
 
 
 def leave_out(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str]:
-    """Let a table read fewer columns, and return those that it reads only to check them.
+    """Prune a table's unused columns, and return those that are still read only for validation.
 
     Args:
-        columns: the ones that the user has chosen, as the file spells them; () means all.
-        rows: has the unread columns, in the user's spelling.
+        columns: the columns that the user selected, in the file's spelling. () means all columns.
+        rows: provides the unused columns, in the user's spelling.
     """
     stored = {field.name: field for field in table.schema}
     names = [name for name in columns or stored if name in stored]
     unseen = [name for name in names if table.wanted_names.get(name, name) in rows.unread]
-    unseen = unseen[len(unseen) == len(names) :]  # a batch needs a column to have rows
+    # Keep at least one column, because a batch without columns has no rows.
+    unseen = unseen[len(unseen) == len(names) :]
     if not rows.decodes_unread:
         if unseen:
             table.select(tuple(name for name in names if name not in unseen))
@@ -49,13 +50,13 @@ def leave_out(table: TableFile, columns: tuple[str, ...], rows: Rows) -> set[str
 
 
 def keep_text_codes(table: TableFile, names: Collection[str]) -> None:
-    """Let a table give the texts in these columns as codes for a dictionary, if that saves time."""
+    """Make a table keep these string columns dictionary-encoded, if that is faster."""
     fields = (field for field in table.schema if field.name in names)
     table.keep_dictionaries([field.name for field in fields if _is_text(field.type)])
 
 
 def drop_checked(batch: Any, unseen: Collection[str]) -> Any:
-    """Return a batch without those of the columns whose values are all valid."""
+    """Drop each of the ``unseen`` columns from a batch if all of its values are valid."""
     kept = [
         at
         for at, field in enumerate(batch.schema)
@@ -91,7 +92,8 @@ def _are_valid(field: Any, column: Any) -> bool:
     if units := _count_units_in_day(kind):
         if plain_values(column) is not None:
             return True
-        from pyarrow import compute  # late: it takes about 50 ms
+        # Imported lazily, because the import takes about 50 ms.
+        from pyarrow import compute
 
         numbers = column.view(pa.int32() if types.is_date32(kind) else pa.int64())
         return _are_in_calendar(compute.min_max(numbers).as_py().values(), units)
@@ -107,7 +109,7 @@ def _is_list(kind: Any) -> bool:
 
 
 def _count_units_in_day(kind: Any) -> int:
-    """Return 0 for a type that is no date or timestamp."""
+    """Return the number of units per day for a date or timestamp type, or 0 for other types."""
     return _UNITS_IN_DAY[kind.unit] if types.is_timestamp(kind) else int(types.is_date32(kind))
 
 

@@ -1,7 +1,7 @@
-"""Recognises the code page in which Excel on Windows saves CSV in Western Europe and America.
+"""Detects cp1252, the code page in which Excel on Windows saves CSV in Western locales.
 
-Nearly all bytes are valid in it, so a text also has to look like words of such a language. Damaged
-UTF-8 and other code pages do not, and remain errors.
+Almost any byte sequence is valid cp1252, so the text must also look like words in a Western
+European language. Corrupt UTF-8 and other code pages do not, and still cause errors.
 """
 
 from __future__ import annotations
@@ -23,19 +23,24 @@ _UTF_8 = re.compile(
     rb"[\xc2-\xc5\xce-\xd1\xd7-\xd9\xe0-\xf4](?:(?<=[\xc2-\xd9])[\x80-\xbf]"
     rb"|(?![\x85\xa0][\x94\xa0\xbb])[\x80-\xbf]{2})"
 )
-"""Characters of UTF-8, except those whose bytes are usual in cp1252, such as ``ß“`` and ``é »``."""
+"""Matches UTF-8 sequences, except byte patterns that are common in cp1252, like ``ß“`` and ``é »``.
+"""
 
 _NOT_WESTERN = re.compile(
-    rb"[\0-\x08\x0e-\x19\x1c-\x1e\x81\x8d\x8f\x90\x9d\xff]"  # not text
-    rb"|[\xc2\xc3](?![A-Z])|\xe2\x80"  # UTF-8 that was cut off
-    rb"|[\xc0-\xff]{4}|(?<![A-Za-z])[\xc0-\xff]{3}|[\x80-\xff]{5}"  # another script
+    rb"[\0-\x08\x0e-\x19\x1c-\x1e\x81\x8d\x8f\x90\x9d\xff]"  # binary data
+    rb"|[\xc2\xc3](?![A-Z])|\xe2\x80"  # truncated UTF-8
+    rb"|[\xc0-\xff]{4}|(?<![A-Za-z])[\xc0-\xff]{3}|[\x80-\xff]{5}"  # a non-Latin script
     rb"|[A-Za-z][\x82-\x84\x86-\x89\x8b\x94\x98\x9b\xa1-\xa5\xb1\xb3\xb6\xb9\xbc-\xbf][a-z]"
 )
-"""The last line has signs within a word that are letters for DOS, Macs or Central Europe."""
+"""Matches byte patterns that are implausible in Western European cp1252 text.
+
+The last alternative matches a symbol inside a word, where DOS, Mac and Central European code pages
+have letters.
+"""
 
 
 def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
-    """Return the format with the encoding that these whole lines have."""
+    """Return the format with the encoding guessed from a sample of whole lines."""
     if _is_windows_text(sample):
         return msgspec.structs.replace(format, encoding=WINDOWS)
     rows = msgspec.structs.replace(format.rows, guesses_encoding=False)
@@ -43,7 +48,7 @@ def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
 
 
 def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: bytes) -> bool:
-    """Guess from the ``first`` bytes of an uncompressed file, and from places up to its end."""
+    """Guess whether an uncompressed file is cp1252, from its ``first`` bytes and spaced samples."""
     starts = (max(0, size * place // PLACES - PLACE_BYTES) for place in range(1, PLACES + 1))
     pieces = [read_at(start, min(PLACE_BYTES, size - start)) for start in starts]
     lines = [piece.partition(b"\n")[2] for piece in pieces]
@@ -52,7 +57,7 @@ def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: byte
 
 
 def find_contradiction(data: bytes, format: TextFormat) -> UnicodeDecodeError | None:
-    """Return an error if cp1252 is only a guess, and these lines have UTF-8."""
+    """Return an error if cp1252 was only guessed and ``data`` contains UTF-8, or else None."""
     if not (format.rows.guesses_encoding and format.encoding == WINDOWS) or data.isascii():
         return None
     if (match := _UTF_8.search(data)) is None:

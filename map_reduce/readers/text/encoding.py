@@ -1,7 +1,4 @@
-"""Detects the encoding of a text from its bytes.
-
-The first bytes also show which character ends its lines.
-"""
+"""Detects a text file's encoding and line terminator from its first bytes."""
 
 from __future__ import annotations
 
@@ -15,12 +12,13 @@ from map_reduce.messages.splits import TextFormat
 from map_reduce.readers.text.line_endings import WIDE_ENCODINGS, line_ends
 
 DETECTION_BYTES = 1 << 18
-"""How many bytes from the beginning of a text are used to detect its line ends."""
+"""Number of bytes at the start of a file that are used to detect its format and line endings."""
 
 
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is its beginning
+    # UTF-32 must be tested before UTF-16, whose little-endian mark is a prefix of this one.
+    (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -37,10 +35,10 @@ _CONTROLS = bytes({*range(32)} - {*b"\t\n\v\f\r\x1a\x1b"})
 _CONTEXT_BYTES = 1 << 10
 
 _OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3}")
-"""In Western European words, characters beyond ASCII are rarely next to one another."""
+"""Matches three consecutive non-ASCII bytes, which are rare in Western European words."""
 
 _DOS_LETTER = re.compile(rb"[A-Za-z][\x80-\x89\x8b\x8d-\x91\x93-\x99\x9b\x9d][a-z]")
-"""Bytes within a word that are letters only in the code pages of DOS and old Macs."""
+"""Matches a byte inside a word that is a letter only in DOS and classic Mac code pages."""
 
 _ADVICE_BY_ENDING = {
     (".orc",): "an ORC file; pass pyarrow.orc.read_table(path)",
@@ -49,17 +47,18 @@ _ADVICE_BY_ENDING = {
     (".snappy", ".deflate", ".lz4"): "a compression format of Hadoop and Spark, which is not "
     "supported; write it with gzip or zstd, or unpack it with hadoop fs -text",
 }
-"""For files that have turned out to be no text. Their first bytes cannot prove their format."""
+"""Hints, by file extension, for binary formats that their first bytes do not identify reliably."""
 
 
 def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
-    """Detect a text's format from its first bytes. Also returns the length of its byte-order mark.
+    """Detect a file's encoding and line endings. Return the format and the byte-order mark's
+    length.
 
-    A mark overrides the user's encoding, which may be meant for many files. ``first`` has
-    :data:`DETECTION_BYTES` bytes, or the whole text.
+    A byte-order mark overrides the user's encoding, which might have been chosen for many files.
+    ``first`` must contain :data:`DETECTION_BYTES` bytes, or the whole file.
 
     Raises:
-        InputEncodingError: the encoding does not exist, or is clearly wrong.
+        InputEncodingError: the encoding is unknown, or is clearly wrong.
     """
     if first and first[0] in _FIRST_BYTES:
         for mark, encoding in _BYTE_ORDER_MARKS:
@@ -72,7 +71,7 @@ def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFo
 
 
 def _with_line_end(first: bytes, format: TextFormat) -> TextFormat:
-    """If there are carriage returns but no line feeds, carriage returns end the lines."""
+    """Use carriage returns as line endings if ``first`` contains them but no line feeds."""
     if format.line_end != "\n" or b"\r" not in first:
         return format
     ends = line_ends(format)
@@ -103,9 +102,10 @@ def _without_mark(first: bytes, format: TextFormat, path: str) -> TextFormat:
 
 
 def _wide_encoding(first: bytes) -> str:
-    """Detect an encoding with two or four bytes for each character; "" if it is none.
+    """Detect UTF-16 or UTF-32 without a byte-order mark. Return "" for other encodings.
 
-    In these, most characters have zeros in their upper bytes, as do all spaces and line ends.
+    In these encodings, the upper bytes are zero for most characters, including all spaces and line
+    endings.
     """
     for width in (4, 2):
         characters = len(first) // width
@@ -121,7 +121,7 @@ def _wide_encoding(first: bytes) -> str:
 
 
 def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
-    """Say what to do about a file that is not in the expected encoding."""
+    """Return a hint for the error about a file that is not in the expected encoding."""
     around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
     if len(around.translate(None, _CONTROLS)) < len(around):
         for endings, advice in _ADVICE_BY_ENDING.items():
