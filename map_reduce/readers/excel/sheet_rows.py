@@ -80,12 +80,12 @@ class Workbook(RecordKind):
     def unwrapped(
         self, lines: Lines, pieces: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        all_pieces = [*pieces]
-        data = b"".join(piece for piece, _ in all_pieces)
+        all_chunks = [*pieces]
+        data = b"".join(chunk for chunk, _ in all_chunks)
         if not data:
             return TextFormat(rows=Rows("sheet")), ()
         sheet = Sheet(data, lines.path, self.rows.part)
-        text = _SheetText(sheet, self.rows, lines.path, all_pieces[-1][1])
+        text = _SheetText(sheet, self.rows, lines.path, all_chunks[-1][1])
         columns = tuple(text.columns.values())
         rows = Rows("sheet", columns=columns, any_spelling=self.rows.any_spelling)
         return TextFormat(rows=rows), text
@@ -184,9 +184,10 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
     if len(wide) < 2:
         return 0
     uses = Counter(chain.from_iterable(wide))
-    most = max(uses.values())
-    table = {at for at, count in uses.items() if 2 * count >= most}
-    without_index = set(sorted(table)[1:])  # pandas gives its index no name
+    max_uses = max(uses.values())
+    table = {at for at, count in uses.items() if 2 * count >= max_uses}
+    # pandas writes no name for its index column.
+    without_index = set(sorted(table)[1:])
     are_wide = [2 * len(used & table) > len(table) or used == without_index for used in filled]
     index = are_wide.index(True) if any(are_wide) else 0
     for later in range(index, len(sample)):
@@ -194,9 +195,9 @@ def _count_title_rows(sample: list[NumberedRow]) -> int:
         if filled[later] >= table:
             is_apart = later > index and number > sample[later - 1][0] + 1
             below = [*sample[later + 1][1].values()] if later + 1 < len(sample) else []
-            is_above_figures = any(isinstance(cell, int | float | datetime.date) for cell in below)
+            is_above_numbers = any(isinstance(cell, int | float | datetime.date) for cell in below)
             is_below_groups = (
-                later == index + 1 and is_above_figures and min(table) in filled[index]
+                later == index + 1 and is_above_numbers and min(table) in filled[index]
             )
             if (is_apart or is_below_groups) and all(isinstance(row[at], str) for at in table):
                 return later

@@ -90,17 +90,18 @@ class WorkbookCells:
             if tag == "v":
                 saved = text
             elif tag == "c" and parent == "row":
-                place = attributes.get("r")
-                column = _column_of(place.rstrip("0123456789")) if place else column + 1
+                address = attributes.get("r")
+                column = _column_of(address.rstrip("0123456789")) if address else column + 1
                 kind = attributes.get("t", "n")
                 if kind == "inlineStr":
                     value = "".join(runs)
                 else:
                     value = self._value(saved, kind, attributes.get("s")) if saved else ""
                 if formula:
-                    formulas.remember(*formula, place)
-                    if not saved and kind == "n":  # never calculated, which is not empty
-                        value = formulas.text(*formula, place)
+                    formulas.remember(*formula, address)
+                    # A formula that was never calculated must not be read as an empty cell.
+                    if not saved and kind == "n":
+                        value = formulas.text(*formula, address)
                 if value != "":
                     row[column] = value
                     characters += len(value) if type(value) is str else 0
@@ -189,19 +190,19 @@ class _Formulas:
         self._shared: dict[str | None, tuple[str, str]] = {}
         self._characters = 0
 
-    def remember(self, attributes: dict[str, str], text: str, place: str | None) -> None:
-        if attributes.get("t") == "shared" and place and 0 < len(text) <= _FORMULA_CHARACTERS_MAX:
-            self._shared.setdefault(attributes.get("si"), (f"={unescape(text)}", place))
+    def remember(self, attributes: dict[str, str], text: str, cell: str | None) -> None:
+        if attributes.get("t") == "shared" and cell and 0 < len(text) <= _FORMULA_CHARACTERS_MAX:
+            self._shared.setdefault(attributes.get("si"), (f"={unescape(text)}", cell))
 
-    def text(self, attributes: dict[str, str], text: str, place: str | None) -> str:
-        """Return the formula of the cell at a place such as "B2"."""
-        if text or not place or attributes.get("si") not in self._shared:
+    def text(self, attributes: dict[str, str], text: str, cell: str | None) -> str:
+        """Return the formula of a cell, which is identified by a reference such as "B2"."""
+        if text or not cell or attributes.get("si") not in self._shared:
             return f"={unescape(text)}"
         formula, origin = self._shared[attributes.get("si")]
         self._characters += len(formula)
         if self._characters > self._parts.bytes_max:
             raise self._parts.too_large(f"its formulas take over {self._parts.bytes_max:,} bytes")
-        return str(Translator(formula, origin).translate_formula(place))
+        return str(Translator(formula, origin).translate_formula(cell))
 
 
 @lru_cache(maxsize=1024)

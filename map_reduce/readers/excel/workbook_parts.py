@@ -95,21 +95,21 @@ class WorkbookParts:
         if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             raise ValueError(f"{name} is not compressed with deflate")  # others unpack all at once
         self._check_tags(part)
-        parser, ended = _create_parser()
+        parser, completed = _create_parser()
         bytes_in_element = 0
         with self._archive.open(part) as file:
-            # The parser begins an unfinished tag again with each piece, so a long one needs more.
-            while piece := file.read(_PIECE_BYTES + bytes_in_element // 32):
-                parser.Parse(piece, False)
-                bytes_in_element = 0 if ended else bytes_in_element + len(piece)
+            # The parser rescans an unfinished tag with each chunk, so long tags get larger chunks.
+            while chunk := file.read(_PIECE_BYTES + bytes_in_element // 32):
+                parser.Parse(chunk, False)
+                bytes_in_element = 0 if completed else bytes_in_element + len(chunk)
                 if bytes_in_element > TEXT_BYTES_MAX:
                     raise self.too_large(
                         f"{name} has a string longer than {TEXT_BYTES_MAX >> 20} MiB"
                     )
-                yield from ended
-                ended.clear()
+                yield from completed
+                completed.clear()
         parser.Parse(b"", True)
-        yield from ended
+        yield from completed
 
     def _check_tags(self, part: zipfile.ZipInfo) -> None:
         """Reject a part with too many tags. Counting tags is 100 times faster than parsing them."""
@@ -133,7 +133,7 @@ class WorkbookParts:
 
 def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
     """Return an XML parser, and the list to which it appends completed elements."""
-    ended: list[Element] = []
+    completed: list[Element] = []
     opened: list[tuple[str, dict[str, str]]] = [("", {})]
     text: list[str] = []
 
@@ -145,7 +145,7 @@ def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
 
     def end(_: str) -> None:
         name, attributes = opened.pop()
-        ended.append((opened[-1][0], name, attributes, "".join(text)))
+        completed.append((opened[-1][0], name, attributes, "".join(text)))
         text.clear()
 
     def refuse_doctype(*_: object) -> None:
@@ -158,4 +158,4 @@ def _create_parser() -> tuple[expat.XMLParserType, list[Element]]:
     parser.EndElementHandler = end
     parser.CharacterDataHandler = text.append
     parser.StartDoctypeDeclHandler = refuse_doctype
-    return parser, ended
+    return parser, completed

@@ -167,15 +167,14 @@ class ArrayParser:
         try:
             _, end = self._decode(text, at)
         except json.JSONDecodeError as error:
-            begin = text[at : at + EXCERPT_CHARACTERS]
-            is_cut = error.msg.startswith("Unterminated") or error.pos + CUT_OFF_CHARACTERS > len(
-                text
-            )
-            if is_last or not is_cut:
-                raise self._error(begin, f"is not valid JSON ({error.msg})") from error
+            excerpt = text[at : at + EXCERPT_CHARACTERS]
+            is_near_end = error.pos + CUT_OFF_CHARACTERS > len(text)
+            is_truncated = error.msg.startswith("Unterminated") or is_near_end
+            if is_last or not is_truncated:
+                raise self._error(excerpt, f"is not valid JSON ({error.msg})") from error
             if len(text) - at >= ITEM_CHARACTERS_MAX:
                 reason = f"does not end within {ITEM_CHARACTERS_MAX} characters ({error.msg})"
-                raise self._error(begin, reason) from error
+                raise self._error(excerpt, reason) from error
             self._awaited = '"' if error.msg.startswith("Unterminated string") else ""
             return 0
         except RecursionError as error:

@@ -269,11 +269,11 @@ class _JsonText:
                 _, end = _decode(self._text, self._at)
             except json.JSONDecodeError as error:
                 is_near_end = error.pos + CUT_OFF_CHARACTERS > len(self._text)
-                is_cut = is_near_end or error.msg.startswith("Unterminated")
-                if is_cut and len(self._text) - self._at >= length_max:
+                is_truncated = is_near_end or error.msg.startswith("Unterminated")
+                if is_truncated and len(self._text) - self._at >= length_max:
                     return 0
                 offset = error.pos - self._at
-                if not (is_cut and self._read_more()):
+                if not (is_truncated and self._read_more()):
                     self._at += offset
                     raise self._error(error.msg) from error
             except (RecursionError, ValueError) as error:
@@ -318,10 +318,12 @@ def has_values_without_lines(beginning: str) -> bool:
         return False
     try:
         _, end = _decode(text)
-    except json.JSONDecodeError as error:  # it can be longer than the beginning
-        is_cut = error.msg.startswith("Unterminated") or error.pos + CUT_OFF_CHARACTERS > len(text)
-        return is_cut and re.match(r"\{\s*\n\s*\"", text) is not None
+    except json.JSONDecodeError as error:
+        # The object can be longer than the sample.
+        is_near_end = error.pos + CUT_OFF_CHARACTERS > len(text)
+        is_truncated = error.msg.startswith("Unterminated") or is_near_end
+        return is_truncated and re.match(r"\{\s*\n\s*\"", text) is not None
     except (RecursionError, ValueError):
         return False
-    is_odd = "\n" in text[:end] or text[end:].lstrip(" \t").startswith("{")
-    return is_odd and not has_object_lines(text)
+    is_irregular = "\n" in text[:end] or text[end:].lstrip(" \t").startswith("{")
+    return is_irregular and not has_object_lines(text)

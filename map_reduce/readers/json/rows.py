@@ -75,7 +75,8 @@ class JsonLine(RecordKind):
                 count = len(values)
             else:
                 texts = lines.decoded(data)
-                (numbers, values), count = _parse_each(lines, number, texts), len(texts)
+                numbers, values = _parse_each(lines, number, texts)
+                count = len(texts)
             if values:
                 yield numbers, values, bytes_in
             number += count

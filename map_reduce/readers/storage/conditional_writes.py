@@ -135,6 +135,6 @@ def _delete_together(store: RemoteStore, versions: Mapping[str, str | None]) -> 
     # If an ETag fails the whole request, the caller falls back to individual deletes, which also
     # try the ETag in quotes.
     with contextlib.suppress(ParamValidationError, FileExistsError), if_accepted():
-        answer = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
-        return not answer.get("Errors")
+        result = store.call("call_s3", "delete_objects", Bucket=bucket, Delete={"Objects": objects})
+        return not result.get("Errors")
     return False

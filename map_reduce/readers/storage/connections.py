@@ -53,7 +53,8 @@ class PendingRequest(Generic[T]):
             if (now := self._progress()) == self._seen:
                 self.cancel()
                 raise TimeoutError
-            self._seen, self._until_s = now, time.monotonic() + self._seconds
+            self._seen = now
+            self._until_s = time.monotonic() + self._seconds
         return self._answer.result()
 
 

@@ -66,8 +66,8 @@ def file_system_class(scheme: str) -> Any:
         correction = _PlainCorrections
     elif scheme == "webhdfs":
         correction = WebHdfsCorrections
+    elif base.__module__.startswith("hdfs_native"):
+        correction = NativeCorrections
     else:
-        correction = (
-            NativeCorrections if base.__module__.startswith("hdfs_native") else LibhdfsCorrections
-        )
+        correction = LibhdfsCorrections
     return type(base.__name__, (correction, base), {})

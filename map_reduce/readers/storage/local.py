@@ -67,8 +67,8 @@ def explain_broken_address(path: str) -> str:
     if not _ONE_SLASH.match(path) or os.path.lexists(path.partition("/")[0]):
         return ""
     path = redact_argument(path)
-    address = path.replace(":/", "://", 1)
-    return f"{path!r} has only one slash after its colon; pass the str {address!r}, not a Path"
+    url = path.replace(":/", "://", 1)
+    return f"{path!r} has only one slash after its colon; pass the str {url!r}, not a Path"
 
 
 def open_file(path: str) -> OpenFile:

@@ -38,10 +38,10 @@ def peek_pipe(path: str) -> bytes:
 @contextmanager
 def open_pipe(path: str) -> Iterator[Stream]:
     """Open a pipe for reading, including any bytes that were only peeked at. Raises OSError."""
-    begun = _begun.pop(_identify(path), None)
-    first, file = _Begun(b"", _open(path)) if begun is None else begun
+    peeked = _begun.pop(_identify(path), None)
+    first, file = _Begun(b"", _open(path)) if peeked is None else peeked
     with file:
-        yield file if begun is None else _WholePipe(first, file)
+        yield file if peeked is None else _WholePipe(first, file)
 
 
 class _WholePipe(PushbackStream):

@@ -21,16 +21,22 @@ from map_reduce.readers.storage.remote import open_store_of
 from map_reduce.readers.storage.shared_ranges import SharedRanges
 from map_reduce.readers.storage.store_errors import vanished_error
 
-RANGE_BYTES_MIN, RANGE_BYTES_MAX = 256 << 10, 8 << 20
-"""The size of a range: the first one, and the largest."""
+RANGE_BYTES_MIN = 256 << 10
+"""Initial and minimum size of a range request."""
+
+RANGE_BYTES_MAX = 8 << 20
+"""Maximum size of a range request."""
 
 
 RANGE_GROWTH = 4
 """Factor by which the size of range requests grows or shrinks."""
 
 
-QUICK_S, SLOW_S = 2.0, 8.0
-"""If a range arrives faster than this after its request, the next is larger; if slower, smaller."""
+QUICK_S = 2.0
+"""Download time below which the next range request is made larger."""
+
+SLOW_S = 8.0
+"""Download time above which the next range request is made smaller."""
 
 
 FOOTER_BYTES = 64 << 10
@@ -87,11 +93,9 @@ class RemoteFile:
         in_order = bool(self._data) and start == self._data_start + len(self._data)
         if not in_order:
             self._range_bytes = RANGE_BYTES_MIN
-        end, since_s, pending = (
-            min(start + self._range_bytes, self._split.end),
-            time.monotonic(),
-            None,
-        )
+        end = min(start + self._range_bytes, self._split.end)
+        since_s = time.monotonic()
+        pending = None
         if self._next_range is not None and self._next_range[0] == start:
             _, end, since_s, pending = self._next_range
         elif self._next_range is not None:

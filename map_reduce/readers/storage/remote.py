@@ -81,11 +81,11 @@ def open_store_of(split: FileText) -> RemoteStore:
 
 
 def _install_advice(scheme: str, address: str, error: Exception) -> str:
-    cure = hints.install(*list_packages(scheme).values())
+    remedy = hints.install(*list_packages(scheme).values())
     more = (
         "" if scheme in _PACKAGES else f", and the package that it needs for {scheme}:// ({error})"
     )
-    return f"to use {redact_address(address)!r}, {cure}{more}"
+    return f"to use {redact_address(address)!r}, {remedy}{more}"
 
 
 def download_file(split: FileText) -> OpenFile:

@@ -132,14 +132,14 @@ class RemoteStore:
                 raise
             except Exception as error:  # noqa: BLE001  each store has its own kinds
                 last_error = error
-            left_s = start_s + timeouts.TRIES_S_MAX - time.monotonic()
+            remaining_s = start_s + timeouts.TRIES_S_MAX - time.monotonic()
             wanted_s = read_retry_after_s(last_error)
             pause_s = max(wanted_s, timeouts.PAUSES_S[0]) if wanted_s else next(pauses_s, None)
-            is_absent = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
+            is_unreachable = is_timeout(last_error) or (tries > 1 and is_refused(last_error))
             if (
                 pause_s is None
-                or wanted_s > left_s
-                or (self.fails_fast and is_absent)
+                or wanted_s > remaining_s
+                or (self.fails_fast and is_unreachable)
                 or is_permanent(last_error)
             ):
                 break

@@ -110,13 +110,13 @@ def _advise_access(name: str) -> str:
     passing = f"Pass credentials, as in Files({name!r}, storage_options={{…}})"
     if scheme.startswith("http"):
         return f"{passing}, or put a user name and password in ~/.netrc {machines}"
-    cure = f"{passing}, or put them in the store's configuration {machines}"
+    hint = f"{passing}, or put them in the store's configuration {machines}"
     if scheme.startswith("s3"):
         return (
-            f"{cure}, or {hints.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
+            f"{hint}, or {hints.set_variable(*s3.KEY_VARIABLES)}; for public data pass "
             "storage_options={'anon': True}, or set FSSPEC_S3_ANON=true"
         )
-    return f"{cure}; if the store reads them from a variable NAME, {hints.set_variable('NAME')}"
+    return f"{hint}; if the store reads them from a variable NAME, {hints.set_variable('NAME')}"
 
 
 def read_error(
@@ -136,8 +136,8 @@ def read_error(
     reason = describe_store_error(error, storage, address)
     code = s3.get_error_code(error)
     # Hugging Face's client converts a 401 response to FileNotFoundError.
-    answer = error.__cause__ if isinstance(error, FileNotFoundError) else error
-    has_expired = _http_status(answer) in expiry_statuses
+    http_error = error.__cause__ if isinstance(error, FileNotFoundError) else error
+    has_expired = _http_status(http_error) in expiry_statuses
     if has_expired or code in s3.BAD_CREDENTIALS or "Credential" in type(error).__name__:
         return CredentialsError(
             f"no access to {name!r}: {reason}. The credentials are missing, wrong or expired. "

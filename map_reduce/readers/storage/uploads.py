@@ -137,19 +137,20 @@ class _S3Copy:
         try:
             for number, start in enumerate(range(0, size_bytes, COPIED_PIECE_BYTES), 1):
                 on_piece()
-                piece = {"CopySource": copied, "PartNumber": number}
-                if size_bytes > COPIED_PIECE_BYTES:  # S3 refuses ranges of small objects
+                part = {"CopySource": copied, "PartNumber": number}
+                # S3 rejects a copy range if the source object is small.
+                if size_bytes > COPIED_PIECE_BYTES:
                     end = min(start + COPIED_PIECE_BYTES, size_bytes)
-                    piece["CopySourceRange"] = f"bytes={start}-{end - 1}"
-                result = files.call_s3("upload_part_copy", **self._where, **piece)["CopyPartResult"]
+                    part["CopySourceRange"] = f"bytes={start}-{end - 1}"
+                result = files.call_s3("upload_part_copy", **self._where, **part)["CopyPartResult"]
                 self._pieces.append({"PartNumber": number, "ETag": result["ETag"]})
         except BaseException:
             self.discard()
             raise
 
     def commit(self) -> None:
-        pieces = {"Parts": self._pieces}
-        self._files.call_s3("complete_multipart_upload", **self._where, MultipartUpload=pieces)
+        parts = {"Parts": self._pieces}
+        self._files.call_s3("complete_multipart_upload", **self._where, MultipartUpload=parts)
 
     def discard(self) -> None:
         self._files.call_s3("abort_multipart_upload", **self._where)

@@ -211,8 +211,8 @@ class WebStore(RemoteStore):
         headers = {"Range": f"bytes={byte_range}"} if byte_range else {}
         if not keep_alive:
             headers["Connection"] = "close"
-        answer = await send_request(self.files, address, headers)
-        response = answer.response
+        result = await send_request(self.files, address, headers)
+        response = result.response
         if not (byte_range and response.status == 416):
             response.raise_for_status()
             if response.status >= 300 or response.status == 202:
@@ -226,7 +226,7 @@ class WebStore(RemoteStore):
                 raise ConnectionError(
                     f"the server sent {header or 'a part'} instead of the whole file"
                 )
-        return answer
+        return result
 
     async def _pending_encodings(self, response: Any) -> tuple[str, ...]:
         """Return the response's ``Content-Encoding``, or () if aiohttp decodes it automatically."""

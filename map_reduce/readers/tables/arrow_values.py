@@ -206,11 +206,9 @@ def _converter(column: _Column, field: Any) -> Converter | None:
         convert_storage = _extension_converter(
             column, kind.extension_name, serialize(), kind.storage_type
         )
-        return (
-            None
-            if convert_storage is None
-            else _nullable(lambda scalar: convert_storage(scalar.value))
-        )
+        if convert_storage is None:
+            return None
+        return _nullable(lambda scalar: convert_storage(scalar.value))
     # An extension type that this process has not registered appears only in the metadata.
     if name := metadata.get(b"ARROW:extension:name"):
         parameters = metadata.get(b"ARROW:extension:metadata", b"")
@@ -289,9 +287,9 @@ def _time(column: _Column, unit_ns: int, scalar: Any) -> Any:
 
 def _with_nanoseconds(column: _Column, in_microseconds: Any, scalar: Any) -> Any:
     """Return a datetime or timedelta, or the pandas subclass if the value has nanoseconds."""
-    microseconds, rest = divmod(scalar.value, 1000)
+    microseconds, remainder = divmod(scalar.value, 1000)
     coarse = pa.scalar(microseconds, in_microseconds).as_py()
-    if not rest:
+    if not remainder:
         return coarse
     name = "Timedelta" if types.is_duration(in_microseconds) else "Timestamp"
     return column.pandas_value(column.name, type(coarse), name, scalar.value, coarse)

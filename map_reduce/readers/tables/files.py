@@ -81,8 +81,8 @@ class _PyarrowSource:
         self._position = 0
 
     def read(self, size: int = -1, /) -> bytes:
-        left = max(0, self._size - self._position)
-        data = self.read_at(self._position, left if size < 0 else min(size, left))
+        remaining = max(0, self._size - self._position)
+        data = self.read_at(self._position, remaining if size < 0 else min(size, remaining))
         self._position += len(data)
         return data
 
@@ -156,9 +156,9 @@ class TableFile:
 
     def _list_groups(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
         """Yield the index, start and end of each row group that overlaps a byte range."""
-        for group, (begin, after) in enumerate(pairwise(self.places)):
-            if not (begin >= end or begin < start >= after):
-                yield group, begin, after
+        for group, (group_start, group_end) in enumerate(pairwise(self.places)):
+            if not (group_start >= end or group_start < start >= group_end):
+                yield group, group_start, group_end
 
     def add_range_index(self, schema: Any, columns: tuple[str, ...]) -> None:
         """Add a column for a named ``RangeIndex``, which pandas stores only as metadata.
@@ -187,7 +187,8 @@ class TableFile:
         if self._index is None:
             yield from batches
             return
-        pa, (name, values) = import_pyarrow(), self._index
+        pa = import_pyarrow()
+        name, values = self._index
         row = sum(map(self.row_count, range(group)))
         for batch in batches:
             yield batch.append_column(name, pa.array(values[row : row + len(batch)], pa.int64()))
@@ -197,22 +198,23 @@ class TableFile:
         """Divide the file into about ``pieces`` even splits. Return each one's offset and first
         row."""
         size = self.places[-1]
-        cuts: list[tuple[int, int]] = []
+        boundaries: list[tuple[int, int]] = []
         number = 0
         for group, (start, end) in enumerate(pairwise(self.places)):
             for part in range(group_parts):
-                place = start + (end - start) * part // group_parts
-                row = number + self._row(group, place)
-                if not cuts or row > cuts[-1][1]:
-                    cuts.append((place, row))
+                offset = start + (end - start) * part // group_parts
+                row = number + self._row(group, offset)
+                if not boundaries or row > boundaries[-1][1]:
+                    boundaries.append((offset, row))
             number += self.row_count(group)
-        while cuts and cuts[-1][1] >= number:  # nothing follows
-            cuts.pop()
+        # Drop the boundaries that have no rows after them.
+        while boundaries and boundaries[-1][1] >= number:
+            boundaries.pop()
         chosen: list[tuple[int, int]] = []
         for part in range(pieces):
-            at = bisect_left(cuts, (size * part // pieces, 0))
-            if at < len(cuts) and (not chosen or cuts[at] > chosen[-1]):
-                chosen.append(cuts[at])
+            at = bisect_left(boundaries, (size * part // pieces, 0))
+            if at < len(boundaries) and (not chosen or boundaries[at] > chosen[-1]):
+                chosen.append(boundaries[at])
         return chosen
 
     def batches(
@@ -225,12 +227,12 @@ class TableFile:
         # Imported lazily, because the module needs pyarrow.
         from map_reduce.writers.type_metadata import has_note, restore_batch
 
-        has_notes = any(map(has_note, self.schema))
-        for group, begin, after in self._list_groups(start, end):
+        has_type_metadata = any(map(has_note, self.schema))
+        for group, group_start, group_end in self._list_groups(start, end):
             rows = self.row_count(group)
             row = 0
-            from_row = self._row(group, start) if begin < start else 0
-            to_row = self._row(group, end) if end < after else rows
+            from_row = self._row(group, start) if group_start < start else 0
+            to_row = self._row(group, end) if end < group_end else rows
             if from_row >= to_row:
                 continue
             for batch in self._with_index(group, self.read(group, piece_bytes, rows_max)):
@@ -238,14 +240,15 @@ class TableFile:
                 wanted = batch.slice(skipped, max(0, to_row - row - skipped))
                 row += batch.num_rows
                 if wanted.num_rows:
-                    wanted = restore_batch(wanted) if has_notes else wanted
-                    yield wanted, begin + (after - begin) * min(row, to_row) // rows
+                    wanted = restore_batch(wanted) if has_type_metadata else wanted
+                    yield wanted, group_start + (group_end - group_start) * min(row, to_row) // rows
                 if row >= to_row:
                     break
 
-    def _row(self, group: int, place: int) -> int:
+    def _row(self, group: int, offset: int) -> int:
+        """Return the index, within a row group, of the row that an offset represents."""
         start, end = self.places[group : group + 2]
-        return (place - start) * self.row_count(group) // max(1, end - start)
+        return (offset - start) * self.row_count(group) // max(1, end - start)
 
 
 class _ParquetTable(TableFile):
@@ -273,8 +276,8 @@ class _ParquetTable(TableFile):
             self._coarse = opened(metadata=metadata, coerce_int96_timestamp_unit="us")
             from map_reduce.readers.tables.int96 import overflowing_columns
 
-            doubtful = overflowing_columns(self._file, self._coarse)
-            self._int96 = [name for name in doubtful if not columns or name in columns]
+            can_overflow = overflowing_columns(self._file, self._coarse)
+            self._int96 = [name for name in can_overflow if not columns or name in columns]
         self.schema = schema = self._file.schema_arrow
         self.metadata = schema.metadata
         self.add_range_index(schema, columns)
@@ -300,10 +303,11 @@ class _ParquetTable(TableFile):
         leaves = [at for at, path in enumerate(self._file.reader.column_paths) if path[0] in names]
         chunks: list[range] = []
         shared_groups = []
-        for group, begin, after in self._list_groups(start, end):
+        for group, group_start, group_end in self._list_groups(start, end):
             own = [_locate_chunk(self._groups[group].column(at), self.places[-1]) for at in leaves]
-            is_cut = (begin < start or end < after) and after - begin > SHARED_BYTES_MIN
-            if not is_cut and sum(map(len, own)) <= run_bytes:
+            is_partial = group_start < start or end < group_end
+            is_shared = is_partial and group_end - group_start > SHARED_BYTES_MIN
+            if not is_shared and sum(map(len, own)) <= run_bytes:
                 chunks += own
             elif DOWNLOADS.get():
                 shared_groups.append(own)
@@ -400,13 +404,13 @@ def open_table(
             table = _ArrowTable(source, size, columns)
         else:
             packing = detect_packing(first, path)
-            advice = "if it is text, pass Csv(…)"
+            hint = "if it is text, pass Csv(…)"
             if packing:
-                advice = f"it is compressed with {packing}; unpack it first"
+                hint = f"it is compressed with {packing}; unpack it first"
             for magic, name, reader in _OTHER_TABLES:
                 if first.startswith(magic):
-                    advice = f"it is {name}; pass pyarrow.{reader}"
-            raise InputUnreadableError(f"{path!r} is neither a Parquet nor an Arrow file: {advice}")
+                    hint = f"it is {name}; pass pyarrow.{reader}"
+            raise InputUnreadableError(f"{path!r} is neither a Parquet nor an Arrow file: {hint}")
     if len({*table.names}) < len(table.names):
         duplicate = next(name for name in table.names if table.names.count(name) > 1)
         raise InputUnreadableError(f"{path!r} has several columns named {duplicate!r}; rename them")

@@ -88,7 +88,8 @@ def _repair(batch: Any, coarse: Any, from_pyarrow: bool) -> Iterator[Any]:
             yield from _repair(batch.slice(0, half), coarse.slice(0, half), from_pyarrow)
             yield from _repair(batch.slice(half), coarse.slice(half), from_pyarrow)
             return
-        fields[at], columns[at] = field, column
+        fields[at] = field
+        columns[at] = column
     yield pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields, batch.schema.metadata))
 
 

@@ -33,12 +33,18 @@ because idle workers take over part of a slow split.
 """
 
 
-ROWS_MAX, BATCH_ROWS_MAX = 1 << 13, 1 << 16
-"""How many rows are read at a time, to become dicts or to stay in Arrow's form."""
+ROWS_MAX = 1 << 13
+"""Maximum number of rows per read if the rows are converted to dicts."""
+
+BATCH_ROWS_MAX = 1 << 16
+"""Maximum number of rows per read if the rows stay in the Arrow format."""
 
 
-ROWS_FACTOR, BATCH_FACTOR = 16, 32
-"""Such batches are this many times larger than the pieces in which text is read."""
+ROWS_FACTOR = 16
+"""Size of a batch that is converted to dicts, as a multiple of the chunk size for text."""
+
+BATCH_FACTOR = 32
+"""Size of a batch that stays in the Arrow format, as a multiple of the chunk size for text."""
 
 
 _FRAME_HEADER = struct.Struct("<QQ")
@@ -133,13 +139,13 @@ class TableRows(RecordKind):
             piece_bytes = factor * piece_bytes
             rows_max = ROWS_MAX
         pending: list[Any] = []
-        pending_bytes = pending_place = place = 0
+        pending_bytes = pending_offset = offset = 0
         with reporting_damage(split.path):
             if not isinstance(file, OpenFile):
                 # A sample needs little data, so it uses smaller requests.
                 run_bytes = RUN_BYTES_MAX if may_grow else piece_bytes
                 table.plan_requests(file, split.start, split.end, run_bytes)
-            for batch, place in table.batches(split.start, split.end, piece_bytes, rows_max):
+            for batch, offset in table.batches(split.start, split.end, piece_bytes, rows_max):
                 if checked:
                     batch = unread_columns.drop_checked(batch, checked)
                 for name, value in partition_values.items():
@@ -150,21 +156,20 @@ class TableRows(RecordKind):
                 rows = (
                     batch if self.batches else arrow_values.simplify(batch, keeps_codes=is_scanned)
                 )
-                if (
-                    pending and rows.schema != pending[0].schema
-                ):  # units of time depend on the values
-                    yield _encode_frame(pending), pending_place - split.start
+                # The schema can change between batches, because time units depend on the values.
+                if pending and rows.schema != pending[0].schema:
+                    yield _encode_frame(pending), pending_offset - split.start
                     pending = []
                     pending_bytes = 0
                 pending.append(rows)
                 pending_bytes = pending_bytes + batch_bytes(batch)
-                pending_place = place
+                pending_offset = offset
                 if pending_bytes >= piece_bytes:
-                    yield _encode_frame(pending), place - split.start
+                    yield _encode_frame(pending), offset - split.start
                     pending = []
                     pending_bytes = 0
             if pending:
-                yield _encode_frame(pending), place - split.start
+                yield _encode_frame(pending), offset - split.start
 
     def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
         """Yield complete frames. Data from a block is read in chunks of arbitrary size."""

@@ -110,8 +110,8 @@ def _wide_encoding(first: bytes) -> str:
     for width in (4, 2):
         characters = len(first) // width
         zeros = [first[at : characters * width : width].count(0) for at in range(width)]
-        most = characters * 2 // 3
-        if characters < 2 or sum(count > most for count in zeros) != width - 1:
+        threshold = characters * 2 // 3
+        if characters < 2 or sum(count > threshold for count in zeros) != width - 1:
             continue
         if zeros[0] <= characters // 20:
             return f"utf-{8 * width}-le"
@@ -124,9 +124,9 @@ def encoding_advice(path: str, error: UnicodeDecodeError) -> str:
     """Return a hint for the error about a file that is not in the expected encoding."""
     around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
     if len(around.translate(None, _CONTROLS)) < len(around):
-        for endings, advice in _ADVICE_BY_ENDING.items():
-            if path.endswith(endings):
-                return f"Its name suggests {advice}"
+        for extensions, hint in _ADVICE_BY_ENDING.items():
+            if path.endswith(extensions):
+                return f"Its name suggests {hint}"
         return (
             "It also has control characters, so it is probably damaged or not a text file; exclude "
             'it, or pass errors="replace" to read it anyway'
