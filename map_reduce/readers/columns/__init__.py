@@ -1,7 +1,7 @@
 """Reads only the cells that ``maps.fields`` or ``aggregate`` needs, without creating row objects.
 
 This package runs in worker processes. Start with ``cells.py``. The C extension's scanners
-(``native/cells.h``) parse the simple rows. All other rows go to their format's ordinary reader, so
+(``native/cells.h``) parse the simple rows. All other rows go to their format's regular reader, so
 its rules and error messages apply to them.
 """
 
@@ -19,10 +19,13 @@ if TYPE_CHECKING:
 def read_columns(
     lines: Lines, pieces: Iterable[PieceAt], first_line: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords] | None:
-    """Return what :meth:`RecordKind.read` would, with :class:`ScannedRows` for plain rows. Returns
-    None if such records have no columns that can be read by themselves."""
+    """Read records like :meth:`RecordKind.read`, but yield simple rows as :class:`ScannedRows`.
+
+    Returns None if this format's columns cannot be read individually.
+    """
     if lines.format.rows.kind == "table" and wanted.names:
-        from map_reduce.readers.columns.arrow import scan_table  # late: it needs pyarrow
+        # Imported lazily, because the module needs pyarrow.
+        from map_reduce.readers.columns.arrow import scan_table
 
         return scan_table(lines, pieces, first_line, wanted)
     from map_reduce.readers.columns.text import choose_scanner, scan_text

@@ -93,7 +93,7 @@ class WorkbookParts:
         self._check_size(part.file_size, part.compress_size)
         # zipfile decompresses the other methods without limiting the output size.
         if part.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-            raise ValueError(f"{name} is not compressed with deflate")  # others unpack all at once
+            raise ValueError(f"{name} is not compressed with deflate")
         self._check_tags(part)
         parser, completed = _create_parser()
         bytes_in_element = 0

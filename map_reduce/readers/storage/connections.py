@@ -86,7 +86,7 @@ class StoreConnections:
                 # Reuse the file system only on success, because an error can break its connection.
                 self._idle.append(files)
                 future.set_result(result)
-            except BaseException as error:  # noqa: BLE001  raised by wait()
+            except BaseException as error:  # noqa: BLE001  wait() re-raises it
                 future.set_exception(as_builtin_error(error))
 
         threading.Thread(target=run, name="map-reduce-store", daemon=True).start()

@@ -50,7 +50,7 @@ class _FastGzip:
         if self._slow is None:
             try:
                 data: bytes = self._fast.read(size)
-            except Exception:  # noqa: BLE001  the other module raises it too
+            except Exception:  # noqa: BLE001  gzip raises the error again
                 import gzip
 
                 self._source.seek(0)

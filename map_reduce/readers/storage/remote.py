@@ -62,7 +62,7 @@ def open_store(address: str, storage: Storage) -> RemoteStore:
         connections = connections_for(scheme, address, storage)
     except ImportError as error:
         raise InputUnreadableError(_install_advice(scheme, address, error)) from None
-    except Exception as error:  # noqa: BLE001  each store has its own kinds
+    except Exception as error:  # noqa: BLE001  error types vary by store
         if scheme in NATIVE_SCHEMES and re.search("libhdfs|libjvm", str(error)):
             raise InputUnreadableError(_install_advice(scheme, address, error)) from None
         failure = error

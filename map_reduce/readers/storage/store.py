@@ -130,7 +130,7 @@ class RemoteStore:
                 return attempt()
             except (MapReduceError, MemoryError):
                 raise
-            except Exception as error:  # noqa: BLE001  each store has its own kinds
+            except Exception as error:  # noqa: BLE001  error types vary by store
                 last_error = error
             remaining_s = start_s + timeouts.TRIES_S_MAX - time.monotonic()
             wanted_s = read_retry_after_s(last_error)

@@ -104,7 +104,7 @@ class WebStore(RemoteStore):
         """
         try:
             return PendingRequest(self.run(self._page(address))).wait()
-        except Exception as error:  # noqa: BLE001  aiohttp has many kinds
+        except Exception as error:  # noqa: BLE001  aiohttp raises many error types
             log.debug(
                 "no page %s: %s",
                 redact_address(address),
