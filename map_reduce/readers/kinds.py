@@ -50,14 +50,14 @@ class WholeText(RecordKind):
     is_cut = False
     follows_lines = False
 
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        all_pieces = list(pieces)
-        yield b"".join(data for data, _ in all_pieces), all_pieces[-1][1] if all_pieces else 0
+    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+        all_chunks = list(chunks)
+        yield b"".join(data for data, _ in all_chunks), all_chunks[-1][1] if all_chunks else 0
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        for data, bytes_in in self.whole(lines, pieces):
+        for data, bytes_in in self.whole(lines, chunks):
             yield range(1), [self._value(lines, data)], bytes_in
 
     def _value(self, lines: Lines, data: bytes) -> Any:

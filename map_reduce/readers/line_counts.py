@@ -50,7 +50,7 @@ def count_lines(
     """
     stopped = threading.Event()
 
-    def go_on() -> None:
+    def checkpoint() -> None:
         if stopped.is_set():
             raise InterruptedError
         on_progress()
@@ -58,7 +58,7 @@ def count_lines(
     def count(part: FileText) -> LineCount:
         try:
             with open_split(part) as file:
-                return _count_part(file, part, go_on)
+                return _count_part(file, part, checkpoint)
         except OSError as error:
             raise unreadable_error(part.path, error) from error
 
@@ -81,7 +81,7 @@ def count_lines(
 
 
 def _count_part(
-    file: OpenFile | RemoteFile, part: FileText, go_on: Callable[[], None]
+    file: OpenFile | RemoteFile, part: FileText, checkpoint: Callable[[], None]
 ) -> LineCount:
     kind = get_record_kind(part.format)
     ends = line_ends(part.format)
@@ -91,16 +91,16 @@ def _count_part(
     lines = 0
     has_sign = False
     while data := stream.read(max(width, READ_BYTES - READ_BYTES % width)):
-        go_on()
+        checkpoint()
         lines += ends.count(data)
         has_sign = has_sign or (bool(sign) and sign in data)
     if not has_sign:
         return LineCount(lines)
 
     def read(start: int, end: int) -> bytes:
-        go_on()
-        pieces = read_range(file, part.path, start, end, width, READ_BYTES)
-        return b"".join(data for _, data in pieces)
+        checkpoint()
+        chunks = read_range(file, part.path, start, end, width, READ_BYTES)
+        return b"".join(data for _, data in chunks)
 
     blocks = lines_backwards(read, part.start, part.end, ends)
     return LineCount(lines, kind.ends_open(blocks, part.format))

@@ -79,21 +79,21 @@ class RecordKind:
         return format, start, 0
 
     def unwrapped(
-        self, lines: Lines, pieces: Iterable[PieceAt]
+        self, lines: Lines, chunks: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
         """Strip any container around the records, and return the inner text's format and chunks."""
-        return lines.format, pieces
+        return lines.format, chunks
 
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
         """Yield the same bytes in chunks that end at record boundaries.
 
         Raises:
             InputUnreadableError: a CSV row is too long.
         """
-        return lines.whole(pieces)
+        return lines.whole(chunks)
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         """Yield batches of records from chunks whose first line has the number ``first_line``.
 
@@ -103,7 +103,7 @@ class RecordKind:
             InputEncodingError, InputUnreadableError: a record is invalid. The error names its line.
         """
         number = first_line
-        for batch, bytes_in in lines.read(pieces):
+        for batch, bytes_in in lines.read(chunks):
             yield range(number, number + len(batch)), batch, bytes_in
             number += len(batch)
 

@@ -65,12 +65,12 @@ class Text(NamedTuple):
 
 
 def read_text_streams(
-    split: FileText, piece_bytes: int = 0, needed: tuple[str, ...] | None = None
+    split: FileText, chunk_bytes: int = 0, needed: tuple[str, ...] | None = None
 ) -> Generator[Text, None, None]:
     """Yield the text streams of a split in order. Consume each one before requesting the next.
 
     Args:
-        piece_bytes: the read size, or 0 for the default.
+        chunk_bytes: the read size, or 0 for the default.
         needed: the table columns that a scanner needs. () means all columns, and None means that
             there is no scanner.
 
@@ -80,7 +80,7 @@ def read_text_streams(
     """
     with open_split(split) as file:
         file.check_unchanged(split)
-        size = piece_bytes or PIECE_BYTES
+        size = chunk_bytes or PIECE_BYTES
         if not isinstance(file, OpenFile) and file.is_encoded:
             if split.end - split.start < split.file_size or split.is_of_packed:
                 raise InputUnreadableError(
@@ -91,7 +91,7 @@ def read_text_streams(
             return
         if get_record_kind(split.format).is_table:
             if split.end:
-                yield _table_text(file, split, size, needed, may_grow=not piece_bytes)
+                yield _table_text(file, split, size, needed, may_grow=not chunk_bytes)
             file.check_unchanged(split)
             return
         whole = msgspec.structs.replace(split, start=0, end=split.file_size)
@@ -101,8 +101,8 @@ def read_text_streams(
                 yield _cut_to_split(text, split)
         elif split.start:
             # The format was already detected when the file was split.
-            pieces = _read_pieces(source, source, size)
-            yield Text(split.path, split.format, split.start, split.first_line, pieces, False)
+            chunks = _read_pieces(source, source, size)
+            yield Text(split.path, split.format, split.start, split.first_line, chunks, False)
         else:
             for text in _unpack_texts(source, split.path, split.format, source, size):
                 # Archive members have their own line numbers, so they are not shifted.
@@ -112,7 +112,7 @@ def read_text_streams(
         file.check_unchanged(split)
 
 
-def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator[Text]:
+def read_pipe_texts(path: str, format: TextFormat, chunk_bytes: int) -> Iterator[Text]:
     """Yield the text streams of a source that can be read only once, such as standard input.
 
     Raises (also while the chunks are read):
@@ -121,24 +121,24 @@ def read_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Iterator
     try:
         with open_pipe(path) as file:
             if get_record_kind(format).is_table:
-                yield from _read_piped_table(path, file, format, piece_bytes)
+                yield from _read_piped_table(path, file, format, chunk_bytes)
                 return
             source = PipeStream(file)
-            yield from _unpack_texts(source, path, format, source, piece_bytes)
+            yield from _unpack_texts(source, path, format, source, chunk_bytes)
     except OSError as error:
         raise unreadable_error(path, error) from error
 
 
-def peek_pipe_texts(path: str, format: TextFormat, piece_bytes: int) -> Generator[Text, None, None]:
+def peek_pipe_texts(path: str, format: TextFormat, chunk_bytes: int) -> Generator[Text, None, None]:
     """Yield the text streams at the start of a pipe, without consuming the data.
 
     :func:`read_pipe_texts` can still read the whole pipe afterwards. Raises InputError or OSError.
     """
     source = PipeStream(io.BytesIO(peek_pipe(path)))
-    yield from _unpack_texts(source, path, format, source, piece_bytes)
+    yield from _unpack_texts(source, path, format, source, chunk_bytes)
 
 
-def read_downloaded_texts(split: FileText, piece_bytes: int) -> Generator[Text, None, None]:
+def read_downloaded_texts(split: FileText, chunk_bytes: int) -> Generator[Text, None, None]:
     """Yield the text streams of a remote file that can only be downloaded as a whole.
 
     Raises (also while the chunks are read):
@@ -151,26 +151,26 @@ def read_downloaded_texts(split: FileText, piece_bytes: int) -> Generator[Text, 
         size = os.fstat(file.fileno()).st_size
         split = msgspec.structs.replace(split, end=size, file_size=size)
         if get_record_kind(split.format).is_table:
-            yield _table_text(file, split, piece_bytes)
+            yield _table_text(file, split, chunk_bytes)
             return
         source = SplitStream(file, split)
-        yield from _unpack_texts(source, split.path, split.format, source, piece_bytes)
+        yield from _unpack_texts(source, split.path, split.format, source, chunk_bytes)
 
 
 def _table_text(
     file: OpenFile | RemoteFile,
     split: FileText,
-    piece_bytes: int,
+    chunk_bytes: int,
     needed: tuple[str, ...] | None = None,
     may_grow: bool = False,
 ) -> Text:
     kind: Any = get_record_kind(split.format)
-    pieces = kind.pieces(file, split, piece_bytes, needed, may_grow)
-    return Text(split.path, split.format, split.start, split.first_line, pieces, False)
+    chunks = kind.pieces(file, split, chunk_bytes, needed, may_grow)
+    return Text(split.path, split.format, split.start, split.first_line, chunks, False)
 
 
 def _read_piped_table(
-    path: str, pipe: Stream, format: TextFormat, piece_bytes: int
+    path: str, pipe: Stream, format: TextFormat, chunk_bytes: int
 ) -> Iterator[Text]:
     """Read a table from a pipe via a temporary file, because the table's index is at its end."""
     # Imported lazily, because worker processes do not need these modules.
@@ -182,7 +182,7 @@ def _read_piped_table(
         stored.flush()
         size = stored.tell()
         with OpenFile(stored.name) as file:
-            yield _table_text(file, FileText(path, 0, size, 0, size, 0, format), piece_bytes)
+            yield _table_text(file, FileText(path, 0, size, 0, size, 0, format), chunk_bytes)
 
 
 def _unpack_texts(
@@ -190,12 +190,12 @@ def _unpack_texts(
     path: str,
     format: TextFormat,
     source: SplitStream | PipeStream,
-    piece_bytes: int,
+    chunk_bytes: int,
     depth: int = 0,
     is_member: bool = False,
 ) -> Iterator[Text]:
     """Recursively decompress and extract a stream, and yield the text streams inside it."""
-    first = stream.read(max(DETECTION_BYTES, piece_bytes))
+    first = stream.read(max(DETECTION_BYTES, chunk_bytes))
     kind = get_record_kind(format)
     if kind.is_in_archive and not is_member:
         packing = detect_archive_packing(first, path)
@@ -211,11 +211,11 @@ def _unpack_texts(
                 f"that, pass Csv(…, skip_lines={names - 1}) or --skip-lines {names - 1}",
                 subject="title or names",
             )
-        raw_pieces = _read_pieces(stream, source, piece_bytes, first[start:])
+        raw_chunks = _read_pieces(stream, source, chunk_bytes, first[start:])
         lines = Lines(path, format, start, packed=depth > 0)
         kind = get_record_kind(format)
-        format, pieces = kind.unwrapped(lines, raw_pieces)
-        yield Text(path, format, start, line, pieces, depth > 0 or kind.is_packed)
+        format, chunks = kind.unwrapped(lines, raw_chunks)
+        yield Text(path, format, start, line, chunks, depth > 0 or kind.is_packed)
     elif depth == NESTED_MAX:
         raise InputUnreadableError(
             f"{path!r} is compressed or archived more than {NESTED_MAX} times"
@@ -228,7 +228,7 @@ def _unpack_texts(
             packed = PushbackStream(first, stream)
         if packing not in ARCHIVE_READERS:
             text = decompress(packed, packing, path)
-            yield from _unpack_texts(text, path, format, source, piece_bytes, depth + 1, is_member)
+            yield from _unpack_texts(text, path, format, source, chunk_bytes, depth + 1, is_member)
             return
         # Imported lazily, because few jobs read archives.
         from map_reduce.readers.archive_members import choose_members
@@ -236,7 +236,7 @@ def _unpack_texts(
         pattern = "" if is_member else format.rows.members
         for own_name, member in choose_members(packed, packing, path, format, pattern):
             name = f"{path}/{own_name}"
-            texts = _unpack_texts(member, name, format, source, piece_bytes, depth + 1, True)
+            texts = _unpack_texts(member, name, format, source, chunk_bytes, depth + 1, True)
             yield from _member_texts(texts, name, format)
 
 
@@ -260,14 +260,14 @@ def _failing(error: InputUnreadableError) -> Iterator[PieceAt]:
 
 
 def _read_pieces(
-    stream: Stream, source: SplitStream | PipeStream, piece_bytes: int, first: bytes = b""
+    stream: Stream, source: SplitStream | PipeStream, chunk_bytes: int, first: bytes = b""
 ) -> Iterator[PieceAt]:
     read = source.tell()
-    for at in range(0, len(first), piece_bytes):
-        left = max(0, len(first) - at - piece_bytes) if stream is source else 0
-        yield first[at : at + piece_bytes], read - left
+    for at in range(0, len(first), chunk_bytes):
+        left = max(0, len(first) - at - chunk_bytes) if stream is source else 0
+        yield first[at : at + chunk_bytes], read - left
     del first
-    while data := stream.read(piece_bytes):
+    while data := stream.read(chunk_bytes):
         yield data, source.tell()
 
 
@@ -279,22 +279,22 @@ def _cut_to_split(text: Text, split: FileText) -> Text:
     lines = Lines(text.path, text.format)
     position = text.start
     number = text.first_line
-    pieces = lines.whole(text.pieces)
-    for data, read in pieces:
+    chunks = lines.whole(text.pieces)
+    for data, read in chunks:
         cut = _next_line(data, split.text_start - position, lines.ends)
         position += cut
         number += lines.ends.count(data[:cut])
         if cut < len(data):
-            rest = _before_end(chain(((data[cut:], read),), pieces), position, split, lines.ends)
+            rest = _before_end(chain(((data[cut:], read),), chunks), position, split, lines.ends)
             return text._replace(start=position, first_line=number, pieces=rest)
     return text._replace(pieces=iter(()))
 
 
 def _before_end(
-    pieces: Iterator[PieceAt], position: int, split: FileText, ends: LineEnds
+    chunks: Iterator[PieceAt], position: int, split: FileText, ends: LineEnds
 ) -> Iterator[PieceAt]:
     size = split.end - split.start
-    for data, read in pieces:
+    for data, read in chunks:
         cut = _next_line(data, split.text_end - position, ends) if split.text_end else len(data)
         is_last = cut < len(data)
         if cut:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def read_columns(
-    lines: Lines, pieces: Iterable[PieceAt], first_line: int, wanted: WantedCells
+    lines: Lines, chunks: Iterable[PieceAt], first_line: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords] | None:
     """Read records like :meth:`RecordKind.read`, but yield simple rows as :class:`ScannedRows`.
 
@@ -27,8 +27,8 @@ def read_columns(
         # Imported lazily, because the module needs pyarrow.
         from map_reduce.readers.columns.arrow import scan_table
 
-        return scan_table(lines, pieces, first_line, wanted)
+        return scan_table(lines, chunks, first_line, wanted)
     from map_reduce.readers.columns.text import choose_scanner, scan_text
 
     scanner = choose_scanner(lines, wanted)
-    return None if scanner is None else scan_text(scanner, lines, pieces, first_line)
+    return None if scanner is None else scan_text(scanner, lines, chunks, first_line)

@@ -30,11 +30,11 @@ _INT_MAX = (1 << 63) - 1
 
 
 def scan_table(
-    lines: Lines, pieces: Iterable[PieceAt], number: int, wanted: WantedCells
+    lines: Lines, chunks: Iterable[PieceAt], number: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords]:
     """Yield a table's rows, numbered from ``number``. Raises the same errors as the table
     reader."""
-    for batch, bytes_in in read_record_batches(lines, pieces):
+    for batch, bytes_in in read_record_batches(lines, chunks):
         has_all = {*wanted.names} <= {*batch.schema.names}
         rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch
         scans = has_all and wanted.scans and _are_others_valid(rows, wanted.names)

@@ -42,7 +42,7 @@ class CsvBatch(NamedTuple):
 
 def read_csv_batches(
     lines: Lines,
-    pieces: Iterable[PieceAt],
+    chunks: Iterable[PieceAt],
     number: int,
     parser: CompiledCsvParser | None,
     is_in_row: Callable[[], bool],
@@ -56,7 +56,7 @@ def read_csv_batches(
         InputEncodingError: some bytes are invalid in the encoding.
     """
     before = 0
-    for data, bytes_in in lines.whole(pieces):
+    for data, bytes_in in lines.whole(chunks):
         start = 0
         for items, end, is_parsed in _divide(lines, data, parser, is_in_row):
             for first in range(0, len(items), BATCH_LINES):

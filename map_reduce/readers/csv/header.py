@@ -94,17 +94,17 @@ def detect_header(
     ends = line_ends(format)
     line_sizes: list[int] = []
 
-    def pieces_from(position: int) -> Iterable[PieceAt]:
-        pieces = ((line, len(line)) for line in ends.lines(first[position:]))
+    def chunks_from(position: int) -> Iterable[PieceAt]:
+        chunks = ((line, len(line)) for line in ends.lines(first[position:]))
         if not (rows.escape and rows.quoted):
-            return pieces
+            return chunks
         return with_doubled_quotes(
-            pieces, format, [rows.separator] if rows.separator else _SPACED_SEPARATORS
+            chunks, format, [rows.separator] if rows.separator else _SPACED_SEPARATORS
         )
 
     def texts() -> Iterator[str]:
         lines = Lines(path, format, start)
-        for line, size_bytes in pieces_from(start):
+        for line, size_bytes in chunks_from(start):
             line_sizes.append(size_bytes)
             yield from (f"{text}\n" for text in lines.decoded(line))
 
@@ -112,7 +112,7 @@ def detect_header(
         """Return a sample of lines, starting with the most recently read line."""
         return [
             decode_leniently(data, format).rstrip("\r\n").lstrip(BYTE_ORDER_MARK) + "\n"
-            for data, _ in islice(pieces_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
+            for data, _ in islice(chunks_from(start + sum(line_sizes[:-1])), SAMPLE_LINES)
         ]
 
     remaining = texts()
@@ -131,9 +131,9 @@ def detect_header(
     if not line:
         return format, start + sum(line_sizes), len(line_sizes)
     if match := _OTHER_FORMAT.match(line):
-        description, advice = _OTHER_FORMATS[match[0].lower()]
+        description, hint = _OTHER_FORMATS[match[0].lower()]
         raise InputUnreadableError(
-            f"{path!r} is not CSV but {description}: {shortened(line.strip())!r}. {advice}"
+            f"{path!r} is not CSV but {description}: {shortened(line.strip())!r}. {hint}"
         )
     sample = sample_lines()
     title_lines = 0

@@ -104,7 +104,7 @@ class QuotedFields:
 
 
 def with_doubled_quotes(
-    pieces: Iterable[PieceAt], format: TextFormat, separators: Iterable[str]
+    chunks: Iterable[PieceAt], format: TextFormat, separators: Iterable[str]
 ) -> Iterator[PieceAt]:
     """Rewrite escaped quotes as ``""``, which the csv module expects, in chunks of whole lines.
 
@@ -129,7 +129,7 @@ def with_doubled_quotes(
         is_open = not match[3]
         return match[1] + escaped.sub(unescape, match[2]) + match[3]
 
-    for data, bytes_in in pieces:
+    for data, bytes_in in chunks:
         opening = b'"' if is_open else b""
         yield field.sub(convert, opening + data)[len(opening) :], bytes_in
 

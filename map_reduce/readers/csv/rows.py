@@ -91,21 +91,21 @@ class CsvRows(RecordKind):
         return detect_header(first, format, start, path)
 
     def unwrapped(
-        self, lines: Lines, pieces: Iterable[PieceAt]
+        self, lines: Lines, chunks: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
         if not (self.rows.escape and self.rows.quoted):
-            return lines.format, pieces
+            return lines.format, chunks
         rows = msgspec.structs.replace(self.rows, escape="")
-        doubled = with_doubled_quotes(lines.whole(pieces), lines.format, [rows.separator or ","])
+        doubled = with_doubled_quotes(lines.whole(chunks), lines.format, [rows.separator or ","])
         return msgspec.structs.replace(lines.format, rows=rows), doubled
 
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
-        return whole_rows(lines, pieces) if self.rows.quoted else super().whole(lines, pieces)
+    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
+        return whole_rows(lines, chunks) if self.rows.quoted else super().whole(lines, chunks)
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        return CsvReader(lines).read(pieces, first_line)
+        return CsvReader(lines).read(chunks, first_line)
 
     def sign(self, format: TextFormat) -> bytes:
         return quote_finder(format).mark if self.rows.quoted else b""
@@ -128,7 +128,7 @@ class CsvRows(RecordKind):
         return size_bytes, skipped
 
 
-def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+def whole_rows(lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
     """Yield the same bytes in chunks that end at row boundaries.
 
     Raises:
@@ -138,7 +138,7 @@ def whole_rows(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
     pending: list[bytes] = []
     pending_bytes = cut = before = 0
     is_open = False
-    for data, bytes_in in lines.whole(pieces):
+    for data, bytes_in in lines.whole(chunks):
         # The previous chunk is split only now that more text follows, because the end of the input
         # always ends a row.
         if cut:
@@ -186,9 +186,9 @@ class CsvReader:
             self._skipped = unread - {rows.columns[0]} if unread >= {*rows.columns} else unread
         self._to_dicts = _dict_builder(self._columns, self._skipped)
 
-    def read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+    def read(self, chunks: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
         """Yield batches of rows, as :meth:`RecordKind.read` does."""
-        batches = self._read(pieces, first_line)
+        batches = self._read(chunks, first_line)
         if self._typed is not None:
             batches = self._typed.convert(batches)
         if self._lines.format.rows.partitions:
@@ -203,14 +203,14 @@ class CsvReader:
             for numbers, rows, read in batches
         )
 
-    def _read(self, pieces: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
+    def _read(self, chunks: Iterable[PieceAt], first_line: int) -> Iterator[NumberedRecords]:
         # Unparsed lines, whose first row might be incomplete.
         pending: list[Any] = []
         first = parsed_lines = characters = bytes_in = 0
         can_end = is_endless = False
         headers = filter(None, (self._names, self._header))
         parser = create_parser(self._lines, self._columns, headers, self._skipped)
-        batches = read_csv_batches(self._lines, pieces, first_line, parser, lambda: bool(pending))
+        batches = read_csv_batches(self._lines, chunks, first_line, parser, lambda: bool(pending))
         for numbers, lines, bytes_in, is_parsed in batches:
             if is_parsed:
                 self._has_rows = True
@@ -442,15 +442,15 @@ class CsvReader:
             return f"Quotes join it with the next lines. {NO_QUOTES_ADVICE}"
         if self._has_rows or number > HEADER_LINES_MAX:
             cause = f"A column that contains {self._separator!r} needs quotes"
-            advice = "It may be a comment" if len(row) == 1 else cause
+            hint = "It may be a comment" if len(row) == 1 else cause
             if not self._lines.keep_bad:
-                advice += (
+                hint += (
                     ": correct the file, or skip such lines with "
                     'Options(on_bad_record="skip:10") or --on-bad-record skip:10'
                 )
             if len(row) == 1 or number > HEADER_LINES_MAX:
-                return advice
-            return f"{advice}. If the table begins here, pass Csv(…, skip_lines={number})"
+                return hint
+            return f"{hint}. If the table begins here, pass Csv(…, skip_lines={number})"
         if self._lines.format.rows.has_given_names:
             return (
                 f"It has {len(row)}. header= and --header name the columns of the input, not of "

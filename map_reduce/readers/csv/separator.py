@@ -87,16 +87,16 @@ def detect_separator(sample: Sequence[str], rows: Rows, path: str, number: int) 
         f"the columns from line {number + 1} of {path!r} onward may be separated by {best.sign!r} "
         f"or {rival.sign!r}: {shortened(sample[0].strip())!r}"
     )
-    advice = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
+    hint = f"as in Csv({path!r}, separator={other.sign!r}) or --separator {other.sign!r}"
     if (
         usual is None
         or usual not in (best, rival)
         or (len(usual.first_row) == 1 and (len(rows.columns) > 1 or other.fit >= FIT_SHARE_MIN))
         or (other.has_decimal_commas and len(other.first_row) > 1 and not _has_header(rows))
     ):
-        raise InputUnreadableError(f"{problem}; pass the right one, {advice}")
+        raise InputUnreadableError(f"{problem}; pass the right one, {hint}")
     warn(
-        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass a separator, {advice}",
+        f"{problem}. {usual.sign!r} is used; to confirm or change that, pass a separator, {hint}",
         subject="two separators",
     )
     return usual.sign

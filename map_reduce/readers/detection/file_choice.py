@@ -75,12 +75,12 @@ class FileChoice:
         """List the skipped files and the reasons, or return "" if there are none."""
         return "; ".join(f"{_listed(names)} ({why})" for why, names in self._left_out.items())
 
-    def warn(self, where: str, advice: str) -> None:
+    def warn(self, where: str, hint: str) -> None:
         """Warn about skipped files, and about files that are read but might not contain records."""
         if count := sum(map(len, self._left_out.values())):
             warn(
                 f"{count} {'file' if count == 1 else 'files'} of {where} "
-                f"{'is' if count == 1 else 'are'} skipped: {self.describe_left_out()}. {advice}",
+                f"{'is' if count == 1 else 'are'} skipped: {self.describe_left_out()}. {hint}",
                 subject=f"files are left out: {', '.join(sorted(self._left_out))}",
             )
         # Spark gives JSON Lines files the extension .json, so such files count as the tables if
@@ -90,7 +90,7 @@ class FileChoice:
         if suspicious := self._readmes + (others if has_table else []):
             warn(
                 f"files of {where} are read as records, although their names suggest another "
-                f"kind: {_listed(suspicious)}. {advice}",
+                f"kind: {_listed(suspicious)}. {hint}",
                 subject="files of another kind are read",
             )
 

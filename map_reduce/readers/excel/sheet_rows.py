@@ -55,11 +55,11 @@ class SheetRows(RecordKind):
     unit = "row"
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         decode = json.JSONDecoder(object_hook=_decode_time).decode
         row_type = AnySpellingRow if self.rows.any_spelling else dict
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+        for numbers, texts, bytes_in in super().read(lines, chunks, first_line):
             rows = {
                 number: row_type(zip(self.rows.columns, decode(text), strict=True))
                 for number, text in zip(numbers, texts, strict=True)
@@ -78,9 +78,9 @@ class Workbook(RecordKind):
     is_packed = True
 
     def unwrapped(
-        self, lines: Lines, pieces: Iterable[PieceAt]
+        self, lines: Lines, chunks: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
-        all_chunks = [*pieces]
+        all_chunks = [*chunks]
         data = b"".join(chunk for chunk, _ in all_chunks)
         if not data:
             return TextFormat(rows=Rows("sheet")), ()
@@ -132,7 +132,7 @@ class _SheetText(ConvertedText):
     def __iter__(self) -> Iterator[PieceAt]:
         encode = json.JSONEncoder(default=_encode_time, separators=(",", ":")).encode
         bytes_max = max(ALWAYS_WRITTEN_BYTES, LINES_RATIO_MAX * self._size_bytes)
-        piece = bytearray()
+        chunk = bytearray()
         written = total_bytes = 0
         for number, row in self._rows:
             if row == self._names:
@@ -140,16 +140,16 @@ class _SheetText(ConvertedText):
             if not (self._has_given_names or row.keys() <= self.columns.keys()):
                 self._warn_of_other_columns(number, row)
             line = encode([*map(row.get, self.columns)])
-            piece += b"\n" * (number - written) + f"{line}\n".encode()
+            chunk += b"\n" * (number - written) + f"{line}\n".encode()
             written = number + 1
             total_bytes += len(line)
             if total_bytes > bytes_max:
                 raise self._sheet.parts.too_large(f"its rows take more than {bytes_max:,} bytes")
-            if len(piece) >= PIECE_BYTES:
-                yield bytes(piece), self._size_bytes
-                piece.clear()
-        if piece:
-            yield bytes(piece), self._size_bytes
+            if len(chunk) >= PIECE_BYTES:
+                yield bytes(chunk), self._size_bytes
+                chunk.clear()
+        if chunk:
+            yield bytes(chunk), self._size_bytes
 
     def _warn_of_other_columns(self, number: int, row: dict[int, Any]) -> None:
         if not self._has_warned and (others := _filled_columns(row) - self.columns.keys()):

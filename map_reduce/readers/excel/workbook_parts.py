@@ -116,8 +116,8 @@ class WorkbookParts:
         tags_max = max(ALWAYS_READ_TAGS, TAGS_PER_BYTE_MAX * part.compress_size)
         if part.file_size > len("<a>") * tags_max:
             with self._archive.open(part) as file:
-                pieces = iter(lambda: file.read(_PIECE_BYTES), b"")
-                if sum(piece.count(b"<") for piece in pieces) > tags_max:
+                chunks = iter(lambda: file.read(_PIECE_BYTES), b"")
+                if sum(chunk.count(b"<") for chunk in chunks) > tags_max:
                     raise self.too_large(f"{part.filename} has more than {tags_max:,} XML tags")
 
     def _check_size(self, unpacked_bytes: int, packed_bytes: int) -> int:

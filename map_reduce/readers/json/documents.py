@@ -53,10 +53,10 @@ class JsonItems(ConvertedText):
     """
 
     def __init__(
-        self, lines: Lines, pieces: Iterable[PieceAt], array: str, *, are_values: bool = False
+        self, lines: Lines, chunks: Iterable[PieceAt], array: str, *, are_values: bool = False
     ) -> None:
         super().__init__()
-        self._text = _JsonText(lines, pieces)
+        self._text = _JsonText(lines, chunks)
         self._path = lines.path
         self._array = array
         self._are_values = are_values
@@ -196,16 +196,16 @@ class _JsonText:
         bytes_in: the number of the split's bytes read so far.
     """
 
-    def __init__(self, lines: Lines, pieces: Iterable[PieceAt]) -> None:
+    def __init__(self, lines: Lines, chunks: Iterable[PieceAt]) -> None:
         self.bytes_in = 0
         self._path = lines.path
-        self._parts = self._decoded(lines, pieces)
+        self._parts = self._decoded(lines, chunks)
         self._text = ""
         self._at = 0
 
-    def _decoded(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[str]:
+    def _decoded(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[str]:
         decoder = codecs.getincrementaldecoder(lines.format.encoding)(lines.format.errors)
-        for data, bytes_in in chain(pieces, ((b"", -1),)):
+        for data, bytes_in in chain(chunks, ((b"", -1),)):
             try:
                 text = decoder.decode(data, bytes_in < 0)
             except UnicodeError as error:

@@ -53,9 +53,9 @@ class JsonLine(RecordKind):
         return format, start, 0
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        batches = self._read(lines, pieces, first_line)
+        batches = self._read(lines, chunks, first_line)
         if not self.rows.partitions:
             return batches
         # Imported lazily, because few jobs use partitions.
@@ -64,9 +64,9 @@ class JsonLine(RecordKind):
         return add_partitions(lines, batches)
 
     def _read(
-        self, lines: Lines, pieces: Iterable[PieceAt], number: int
+        self, lines: Lines, chunks: Iterable[PieceAt], number: int
     ) -> Iterator[NumberedRecords]:
-        for data, bytes_in in lines.whole(pieces):
+        for data, bytes_in in lines.whole(chunks):
             numbers: Sequence[int]
             # Fast path: parse the bytes directly, without creating a string for each line.
             if lines.is_plain and (values := _parse_all(io.BytesIO(data))):
@@ -95,12 +95,12 @@ class ArrayItems(JsonItem):
     is_scanned = True
 
     def unwrapped(
-        self, lines: Lines, pieces: Iterable[PieceAt]
+        self, lines: Lines, chunks: Iterable[PieceAt]
     ) -> tuple[TextFormat, Iterable[PieceAt]]:
         # Imported lazily, because few jobs read JSON arrays.
         from map_reduce.readers.json.documents import JsonItems
 
-        items = JsonItems(lines, pieces, self.rows.part, are_values=self.rows.kind == "values")
+        items = JsonItems(lines, chunks, self.rows.part, are_values=self.rows.kind == "values")
         rows = Rows("items", partitions=self.rows.partitions)
         return TextFormat("utf-8", "surrogatepass", rows=rows), items
 

@@ -72,11 +72,9 @@ def detect_packing(head: bytes, path: str) -> str:
             hint.
     """
     if head and head[0] in _FIRST_BYTES:
-        for magic, description, advice in _BINARY_FORMATS:
+        for magic, description, hint in _BINARY_FORMATS:
             if head.startswith(magic):
-                raise InputUnreadableError(
-                    f"{path!r} is {description}, which has no lines; {advice}"
-                )
+                raise InputUnreadableError(f"{path!r} is {description}, which has no lines; {hint}")
     return _find_packing(head)
 
 

@@ -45,25 +45,25 @@ def needs_decoding(encodings: tuple[str, ...], name: str, *, is_text: bool) -> b
 
 def decode_content(source: Stream, encodings: tuple[str, ...], name: str) -> Iterator[bytes]:
     """Yield the decoded data in chunks. Raises InputUnreadableError if decoding fails."""
-    pieces: Iterator[bytes] = iter(lambda: source.read(PIECE_BYTES), b"")
+    chunks: Iterator[bytes] = iter(lambda: source.read(PIECE_BYTES), b"")
     for encoding in reversed(encodings):
-        pieces = _decode_once(pieces, encoding, name)
-    return pieces
+        chunks = _decode_once(chunks, encoding, name)
+    return chunks
 
 
-def _decode_once(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[bytes]:
-    first = next(pieces, b"")
-    pieces = chain([first], pieces)
+def _decode_once(chunks: Iterator[bytes], encoding: str, name: str) -> Iterator[bytes]:
+    first = next(chunks, b"")
+    chunks = chain([first], chunks)
     if not first or not first.startswith(_MAGIC.get(encoding, b"")):
         # Either the store's library has already decoded the data, or the header is wrong.
-        yield from pieces
+        yield from chunks
     elif encoding in _MAGIC:
-        stream = decompress(_PieceStream(pieces), encoding, name)
-        while piece := stream.read(PIECE_BYTES):
-            yield piece
+        stream = decompress(_PieceStream(chunks), encoding, name)
+        while chunk := stream.read(PIECE_BYTES):
+            yield chunk
     elif encoding == "deflate":
         has_header = first[0] & 0x0F == zlib.DEFLATED and int.from_bytes(first[:2], "big") % 31 == 0
-        yield from _inflate(pieces, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)
+        yield from _inflate(chunks, zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS, name)
     else:
         raise InputUnreadableError(
             f"{name!r} was sent with Content-Encoding: {encoding}, which cannot be decoded; "
@@ -71,12 +71,12 @@ def _decode_once(pieces: Iterator[bytes], encoding: str, name: str) -> Iterator[
         )
 
 
-def _inflate(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[bytes]:
+def _inflate(chunks: Iterable[bytes], window_bits: int, name: str) -> Iterator[bytes]:
     inflater = zlib.decompressobj(window_bits)
     problem = "it is incomplete"
     try:
-        for piece in pieces:
-            rest = piece
+        for chunk in chunks:
+            rest = chunk
             while rest and not inflater.eof:
                 if data := inflater.decompress(rest, PIECE_BYTES):
                     yield data
@@ -93,13 +93,13 @@ def _inflate(pieces: Iterable[bytes], window_bits: int, name: str) -> Iterator[b
 class _PieceStream:
     """A readable stream over an iterator of byte chunks."""
 
-    def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces = pieces
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._pieces = chunks
         self._buffer = b""
 
     def read(self, size: int = -1, /) -> bytes:
-        while (size < 0 or len(self._buffer) < size) and (piece := next(self._pieces, b"")):
-            self._buffer += piece
+        while (size < 0 or len(self._buffer) < size) and (chunk := next(self._pieces, b"")):
+            self._buffer += chunk
         end = len(self._buffer) if size < 0 else size
         data = self._buffer[:end]
         self._buffer = self._buffer[end:]

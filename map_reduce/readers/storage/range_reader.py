@@ -75,16 +75,16 @@ class RemoteFile:
         end = self._split.end
         if size >= 0:
             end = min(end, self._position + size)
-        pieces = []
+        chunks = []
         while self._position < end:
             at = self._position - self._data_start
             if not 0 <= at < len(self._data):
                 self._advance()
                 at = 0
-            piece = self._data[at : at + end - self._position]
-            self._position += len(piece)
-            pieces.append(piece)
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+            chunk = self._data[at : at + end - self._position]
+            self._position += len(chunk)
+            chunks.append(chunk)
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def _advance(self) -> None:
         """Fetch the range at the current position. If reads are sequential, request the next
@@ -95,7 +95,7 @@ class RemoteFile:
             self._range_bytes = RANGE_BYTES_MIN
         end = min(start + self._range_bytes, self._split.end)
         since_s = time.monotonic()
-        pending = None
+        pending: PendingRequest[bytes] | None = None
         if self._next_range is not None and self._next_range[0] == start:
             _, end, since_s, pending = self._next_range
         elif self._next_range is not None:

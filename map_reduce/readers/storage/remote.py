@@ -113,5 +113,5 @@ def read_remote_file(address: str) -> Iterator[bytes]:
     as_bytes = TextFormat(rows=Rows(kind="bytes"))
     split = FileText(redact_address(address), 0, 0, 0, 0, 0, as_bytes, storage=Storage(address))
     with download_file(split) as file:
-        while piece := file.read(PIECE_BYTES):
-            yield piece
+        while chunk := file.read(PIECE_BYTES):
+            yield chunk

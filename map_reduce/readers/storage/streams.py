@@ -29,16 +29,16 @@ class DeferredErrorStream:
         if size < 0:
             everything: bytes = self._stream.read()
             return everything
-        pieces = []
+        chunks = []
         try:
-            while size and (piece := self._stream.read1(size)):
-                pieces.append(piece)
-                size -= len(piece)
+            while size and (chunk := self._stream.read1(size)):
+                chunks.append(chunk)
+                size -= len(chunk)
         except Exception as error:
-            if not pieces:
+            if not chunks:
                 raise
             self._damage = error
-        return b"".join(pieces)
+        return b"".join(chunks)
 
 
 class SmallReadStream:

@@ -34,9 +34,9 @@ class PendingFile(Protocol):
 
 
 def upload(
-    files: Any, path: Path, key: str, on_piece: Callable[[], object], **options: Any
+    files: Any, path: Path, key: str, on_part: Callable[[], object], **options: Any
 ) -> PendingFile:
-    """Stage an upload of a whole file. ``on_piece`` runs before each part, and can raise to
+    """Stage an upload of a whole file. ``on_part`` runs before each part, and can raise to
     abort."""
     size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
     file = files.open(key, "wb", block_size=size, autocommit=False, **options)
@@ -45,7 +45,7 @@ def upload(
     try:
         with open(path, "rb") as source:
             while data := source.read(size):
-                on_piece()
+                on_part()
                 file.write(data)
         file.close()
     except BaseException:
@@ -63,7 +63,7 @@ def move(
     source: str,
     key: str,
     size_bytes: int,
-    on_piece: Callable[[], object],
+    on_part: Callable[[], object],
     **options: Any,
 ) -> PendingFile:
     """Stage a server-side move or copy of a file to a new key. The source might remain.
@@ -71,14 +71,16 @@ def move(
     ``options`` are the same as for an S3 upload.
     """
     if isinstance(store.files, S3Corrections):
-        return _S3Copy(store.files, source, key, size_bytes, on_piece, **options)
+        return _S3Copy(store.files, source, key, size_bytes, on_part, **options)
     return _QuickMove(store, source, key)
 
 
-def abort_uploads(store: RemoteStore, folder: str, is_meant: Callable[[str], bool] = bool) -> None:
+def abort_uploads(
+    store: RemoteStore, folder: str, should_abort: Callable[[str], bool] = bool
+) -> None:
     """Abort the multipart uploads in an S3 folder, so that they can no longer be committed.
 
-    ``is_meant`` receives each upload's name, and returns whether to abort it.
+    ``should_abort`` receives each upload's name, and returns whether to abort it.
     """
     if not isinstance(store.files, S3Corrections):
         return
@@ -90,7 +92,7 @@ def abort_uploads(store: RemoteStore, folder: str, is_meant: Callable[[str], boo
         while page.get("IsTruncated"):
             page = send("list_multipart_uploads", Prefix=prefix, KeyMarker=page["NextKeyMarker"])
             for one in page.get("Uploads", ()):
-                if is_meant(one["Key"].removeprefix(prefix)):
+                if should_abort(one["Key"].removeprefix(prefix)):
                     # The upload might have finished in the meantime.
                     with contextlib.suppress(FileNotFoundError):
                         send("abort_multipart_upload", Key=one["Key"], UploadId=one["UploadId"])
@@ -125,7 +127,7 @@ class _S3Copy:
         source: str,
         key: str,
         size_bytes: int,
-        on_piece: Callable[[], object],
+        on_part: Callable[[], object],
         **options: Any,
     ) -> None:
         self._files = files
@@ -136,7 +138,7 @@ class _S3Copy:
         copied = {"Bucket": bucket, "Key": files.split_path(source)[1]}
         try:
             for number, start in enumerate(range(0, size_bytes, COPIED_PIECE_BYTES), 1):
-                on_piece()
+                on_part()
                 part = {"CopySource": copied, "PartNumber": number}
                 # S3 rejects a copy range if the source object is small.
                 if size_bytes > COPIED_PIECE_BYTES:

@@ -136,8 +136,8 @@ class WebStore(RemoteStore):
             response, _ = await self._request(self.path)
             async with response:
                 with open(path, "wb") as file:
-                    async for piece in response.content.iter_any():
-                        file.write(piece)
+                    async for chunk in response.content.iter_any():
+                        file.write(chunk)
                         # Flush, because the file's size serves as the progress indicator.
                         file.flush()
                 return await self._pending_encodings(response)
@@ -151,16 +151,16 @@ class WebStore(RemoteStore):
 
     def range(self, start: int, end: int, split: FileText) -> PendingRequest[bytes]:
         """Request a byte range. If the server sends only part of it, request the remainder."""
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
 
         async def data() -> bytes:
             position = start
             while position < end:
-                pieces.append(await self._get_unchanged(position, end, split))
-                position += len(pieces[-1])
-            return b"".join(pieces)
+                chunks.append(await self._get_unchanged(position, end, split))
+                position += len(chunks[-1])
+            return b"".join(chunks)
 
-        return PendingRequest(self.run(data()), progress=pieces.__len__)
+        return PendingRequest(self.run(data()), progress=chunks.__len__)
 
     async def _get_unchanged(self, start: int, end: int, split: FileText) -> bytes:
         """Return the first bytes of a range, from the version of the file that was submitted.

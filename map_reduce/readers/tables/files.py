@@ -132,7 +132,7 @@ class TableFile:
     def row_count(self, group: int) -> int:
         raise NotImplementedError
 
-    def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
+    def read(self, group: int, chunk_bytes: int, rows_max: int) -> Iterator[Any]:
         """Yield the record batches of a row group."""
         raise NotImplementedError
 
@@ -194,9 +194,8 @@ class TableFile:
             yield batch.append_column(name, pa.array(values[row : row + len(batch)], pa.int64()))
             row += len(batch)
 
-    def parts(self, pieces: int, group_parts: int) -> list[tuple[int, int]]:
-        """Divide the file into about ``pieces`` even splits. Return each one's offset and first
-        row."""
+    def parts(self, split_count: int, group_parts: int) -> list[tuple[int, int]]:
+        """Return the offset and first row of each of about ``split_count`` even splits."""
         size = self.places[-1]
         boundaries: list[tuple[int, int]] = []
         number = 0
@@ -211,14 +210,14 @@ class TableFile:
         while boundaries and boundaries[-1][1] >= number:
             boundaries.pop()
         chosen: list[tuple[int, int]] = []
-        for part in range(pieces):
-            at = bisect_left(boundaries, (size * part // pieces, 0))
+        for part in range(split_count):
+            at = bisect_left(boundaries, (size * part // split_count, 0))
             if at < len(boundaries) and (not chosen or boundaries[at] > chosen[-1]):
                 chosen.append(boundaries[at])
         return chosen
 
     def batches(
-        self, start: int, end: int, piece_bytes: int, rows_max: int
+        self, start: int, end: int, chunk_bytes: int, rows_max: int
     ) -> Iterator[tuple[Any, int]]:
         """Yield the record batches between two offsets, each with its end offset.
 
@@ -235,7 +234,7 @@ class TableFile:
             to_row = self._row(group, end) if end < group_end else rows
             if from_row >= to_row:
                 continue
-            for batch in self._with_index(group, self.read(group, piece_bytes, rows_max)):
+            for batch in self._with_index(group, self.read(group, chunk_bytes, rows_max)):
                 skipped = max(0, from_row - row)
                 wanted = batch.slice(skipped, max(0, to_row - row - skipped))
                 row += batch.num_rows
@@ -321,23 +320,23 @@ class _ParquetTable(TableFile):
         found = [at for at, leaf in enumerate(self._file.schema) if leaf.path == column]
         return [group.column(found[0]) for group in self._groups] if len(found) == 1 else []
 
-    def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
+    def read(self, group: int, chunk_bytes: int, rows_max: int) -> Iterator[Any]:
         row_bytes = self._groups[group].total_byte_size // self.row_count(group) + 1
-        rows = max(1, min(rows_max, (self._first_bytes or piece_bytes) // row_bytes))
+        rows = max(1, min(rows_max, (self._first_bytes or chunk_bytes) // row_bytes))
         options = {"batch_size": rows, "row_groups": [group], "use_threads": False}
         batches: Iterator[Any] = self._file.iter_batches(columns=self._columns, **options)
         if not self._int96:
-            rows_max = min(rows_max, piece_bytes // row_bytes)
-            return self._resize(batches, piece_bytes, rows_max) if self._first_bytes else batches
+            rows_max = min(rows_max, chunk_bytes // row_bytes)
+            return self._resize(batches, chunk_bytes, rows_max) if self._first_bytes else batches
         from map_reduce.readers.tables.int96 import is_from_pyarrow, repair_overflows
 
         coarse = self._coarse.iter_batches(columns=self._int96, **options)
         return repair_overflows(batches, coarse, from_pyarrow=is_from_pyarrow(self._file))
 
-    def _resize(self, batches: Iterator[Any], piece_bytes: int, rows_max: int) -> Iterator[Any]:
+    def _resize(self, batches: Iterator[Any], chunk_bytes: int, rows_max: int) -> Iterator[Any]:
         """Yield the batches, using the size of each to choose the length of the next."""
         for batch in batches:
-            rows = piece_bytes * batch.num_rows // (batch_bytes(batch) + 1)
+            rows = chunk_bytes * batch.num_rows // (batch_bytes(batch) + 1)
             self._file.reader.set_batch_size(max(1, min(rows_max, rows)))
             yield batch
 
@@ -371,11 +370,11 @@ class _ArrowTable(TableFile):
     def select(self, columns: tuple[str, ...]) -> None:
         self._order = [name for name in columns if name in self.schema.names]
 
-    def read(self, group: int, piece_bytes: int, rows_max: int) -> Iterator[Any]:
+    def read(self, group: int, chunk_bytes: int, rows_max: int) -> Iterator[Any]:
         batch = self._file.get_batch(group)
         if self._order is not None:
             batch = batch.select(self._order)
-        rows = max(1, min(rows_max, piece_bytes // (batch_bytes(batch) // batch.num_rows + 1)))
+        rows = max(1, min(rows_max, chunk_bytes // (batch_bytes(batch) // batch.num_rows + 1)))
         for start in range(0, batch.num_rows, rows):
             yield batch.slice(start, rows)
 

@@ -63,18 +63,18 @@ class TableRows(RecordKind):
         self,
         file: OpenFile,
         whole: FileText,
-        pieces: int,
+        split_count: int,
         whole_groups: bool = False,
         merges: bool = False,
     ) -> list[tuple[int, int]]:
-        """Divide a file into about ``pieces`` even splits. Return each one's offset and first row.
+        """Divide a file into about ``split_count`` even splits, as (offset, first row) pairs.
 
         Args:
             merges: merge the splits that start in the same row group. Each of them would read the
                 group from its start, so corruption loses the same rows either way.
         """
         table = open_table(file, whole, self.rows.columns)
-        starts = table.parts(pieces, 1 if self.batches or whole_groups else GROUP_PARTS_MAX)
+        starts = table.parts(split_count, 1 if self.batches or whole_groups else GROUP_PARTS_MAX)
         by_group = groupby(starts, lambda start: bisect(table.places, start[0]))
         return [next(same) for _, same in by_group] if merges else starts
 
@@ -82,11 +82,11 @@ class TableRows(RecordKind):
         self,
         file: OpenFile | RangeSource,
         split: FileText,
-        piece_bytes: int,
+        chunk_bytes: int,
         needed: tuple[str, ...] | None = None,
         may_grow: bool = False,
     ) -> Iterator[PieceAt]:
-        """Yield a split's rows as frames of about ``piece_bytes`` or more.
+        """Yield a split's rows as frames of about ``chunk_bytes`` or more.
 
         Args:
             needed: the columns that a scanner needs, or None if there is no scanner. If the table
@@ -126,7 +126,7 @@ class TableRows(RecordKind):
             named = read_partition_scalars(split.path, self.rows)
             partition_values |= {name: named[name] for name in named.keys() & partition_values}
         if self.batches or is_narrow or (is_scanned and not needed):
-            piece_bytes = BATCH_FACTOR * piece_bytes
+            chunk_bytes = BATCH_FACTOR * chunk_bytes
             rows_max = BATCH_ROWS_MAX
         else:
             read_count = max(1, len({*names} - {*self.rows.unread}) + len(checked))
@@ -134,18 +134,18 @@ class TableRows(RecordKind):
             # read. The factor is capped, because the columns that are read might be the large ones.
             factor = max(1, min(len(table.names) // read_count, BATCH_FACTOR))
             if may_grow:
-                table.measure_rows(factor * piece_bytes)
+                table.measure_rows(factor * chunk_bytes)
                 factor = max(factor, ROWS_FACTOR)
-            piece_bytes = factor * piece_bytes
+            chunk_bytes = factor * chunk_bytes
             rows_max = ROWS_MAX
         pending: list[Any] = []
         pending_bytes = pending_offset = offset = 0
         with reporting_damage(split.path):
             if not isinstance(file, OpenFile):
                 # A sample needs little data, so it uses smaller requests.
-                run_bytes = RUN_BYTES_MAX if may_grow else piece_bytes
+                run_bytes = RUN_BYTES_MAX if may_grow else chunk_bytes
                 table.plan_requests(file, split.start, split.end, run_bytes)
-            for batch, offset in table.batches(split.start, split.end, piece_bytes, rows_max):
+            for batch, offset in table.batches(split.start, split.end, chunk_bytes, rows_max):
                 if checked:
                     batch = unread_columns.drop_checked(batch, checked)
                 for name, value in partition_values.items():
@@ -164,17 +164,17 @@ class TableRows(RecordKind):
                 pending.append(rows)
                 pending_bytes = pending_bytes + batch_bytes(batch)
                 pending_offset = offset
-                if pending_bytes >= piece_bytes:
+                if pending_bytes >= chunk_bytes:
                     yield _encode_frame(pending), offset - split.start
                     pending = []
                     pending_bytes = 0
             if pending:
                 yield _encode_frame(pending), offset - split.start
 
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
         """Yield complete frames. Data from a block is read in chunks of arbitrary size."""
         pending = bytearray()
-        for data, bytes_in in pieces:
+        for data, bytes_in in chunks:
             if not pending and len(data) >= _FRAME_HEADER.size and len(data) == _frame_bytes(data):
                 yield data, bytes_in
                 continue
@@ -186,14 +186,14 @@ class TableRows(RecordKind):
                 del pending[:end]
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         number = first_line
         import_pyarrow()
         # Imported lazily, because the module needs pyarrow.
         from map_reduce.readers.tables.arrow_values import lazy_rows
 
-        for batch, bytes_in in read_record_batches(lines, pieces):
+        for batch, bytes_in in read_record_batches(lines, chunks):
             if self.batches:
                 yield [number], [batch], bytes_in
             else:
@@ -219,9 +219,9 @@ class TableBatches(TableRows):
     batches = True
 
 
-def read_record_batches(lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[tuple[Any, int]]:
+def read_record_batches(lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[tuple[Any, int]]:
     """Decode frames into record batches, and yield each with the number of split bytes read."""
-    for frame, bytes_in in TableRows(lines.format.rows).whole(lines, pieces):
+    for frame, bytes_in in TableRows(lines.format.rows).whole(lines, chunks):
         for batch in _decode_frame(frame):
             yield batch, bytes_in
 

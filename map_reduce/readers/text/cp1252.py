@@ -50,9 +50,9 @@ def guess_encoding(sample: bytes, format: TextFormat) -> TextFormat:
 def is_windows_file(read_at: Callable[[int, int], bytes], size: int, first: bytes) -> bool:
     """Guess whether an uncompressed file is cp1252, from its ``first`` bytes and spaced samples."""
     starts = (max(0, size * index // PLACES - PLACE_BYTES) for index in range(1, PLACES + 1))
-    pieces = [read_at(start, min(PLACE_BYTES, size - start)) for start in starts]
-    lines = [piece.partition(b"\n")[2] for piece in pieces]
-    whole = [*(piece.rpartition(b"\n")[0] for piece in (first, *lines[:-1])), lines[-1]]
+    chunks = [read_at(start, min(PLACE_BYTES, size - start)) for start in starts]
+    lines = [chunk.partition(b"\n")[2] for chunk in chunks]
+    whole = [*(chunk.rpartition(b"\n")[0] for chunk in (first, *lines[:-1])), lines[-1]]
     return _is_windows_text(b"\n".join(whole))
 
 

@@ -83,22 +83,22 @@ class Lines:
         if self.ends.is_stateful:
             self._decoder = codecs.getincrementaldecoder(format.encoding)(format.errors)
 
-    def read(self, pieces: Iterable[PieceAt]) -> Iterator[tuple[list[Any], int]]:
+    def read(self, chunks: Iterable[PieceAt]) -> Iterator[tuple[list[Any], int]]:
         """Yield lists of lines, each with the number of the split's bytes read so far.
 
         Raises:
             InputEncodingError: some bytes are invalid in the encoding.
         """
-        for data, bytes_in in self.whole(pieces):
+        for data, bytes_in in self.whole(chunks):
             lines = self.decoded(data)
             if lines:
                 yield lines, bytes_in
 
-    def whole(self, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(self, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
         """Yield the same bytes in chunks that end at line boundaries."""
         rest: list[bytes] = []
         bytes_in = 0
-        for data, bytes_in in self._aligned(pieces):
+        for data, bytes_in in self._aligned(chunks):
             cut = self.ends.last(data)
             if not cut:
                 rest.append(data)
@@ -108,10 +108,10 @@ class Lines:
         if tail := b"".join(rest):
             yield tail, bytes_in
 
-    def _aligned(self, pieces: Iterable[PieceAt]) -> Iterable[PieceAt]:
+    def _aligned(self, chunks: Iterable[PieceAt]) -> Iterable[PieceAt]:
         """Align the chunks to code units, for encodings such as UTF-16 and UTF-32."""
         width = len(self.ends.mark)
-        return pieces if width == 1 else _cut_at_characters(pieces, width)
+        return chunks if width == 1 else _cut_at_characters(chunks, width)
 
     def decoded(self, data: bytes) -> list[Any]:
         """Decode the next chunk, which must consist of complete lines."""
@@ -169,15 +169,15 @@ class Lines:
         byte = error.object[error.start]
         offset = self._offset + error.start
         packed = " of its decompressed text" if self._packed else ""
-        advice = encoding_advice(self.path, error)
+        hint = encoding_advice(self.path, error)
         if self.format.rows.guesses_encoding:
-            advice = (
+            hint = (
                 f"{encoding} was a guess; pass the right one as encoding= or --encoding, or skip "
                 'such lines with Options(on_bad_record="skip:10")'
             )
         return InputEncodingError(
             f"{self.path} is not {encoding}: byte 0x{byte:02x} at offset {offset}{packed}: "
-            f"{error.reason}. {advice}"
+            f"{error.reason}. {hint}"
         )
 
 
@@ -192,10 +192,10 @@ def bad_record(lines: Lines, number: int, data: str, reason: str) -> Undecodable
     raise InputUnreadableError(f"line {number + 1} of {lines.path}, {shortened(data)!r}, {reason}")
 
 
-def _cut_at_characters(pieces: Iterable[PieceAt], width: int) -> Iterator[PieceAt]:
+def _cut_at_characters(chunks: Iterable[PieceAt], width: int) -> Iterator[PieceAt]:
     rest = b""
     bytes_in = 0
-    for data, bytes_in in pieces:
+    for data, bytes_in in chunks:
         data = rest + data
         cut = len(data) - len(data) % width
         rest = data[cut:]

@@ -44,9 +44,9 @@ class SeparatedRecords(RecordKind):
         return super().begin(first, format, start, path)
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+        for numbers, texts, bytes_in in super().read(lines, chunks, first_line):
             if "" in texts:
                 kept = [at for at, text in enumerate(texts) if text != ""]
                 numbers = [numbers[at] for at in kept]
@@ -70,10 +70,10 @@ class MultilineRecords(RecordKind):
         pattern = re.escape(rows.separator) + r"\Z" if self._separates else rows.begin
         self._match = re.compile(pattern).match
 
-    def whole(self, lines: Lines, pieces: Iterable[PieceAt]) -> Iterator[PieceAt]:
+    def whole(self, lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[PieceAt]:
         pending: list[bytes] = []
         before = 0
-        for data, bytes_in in lines.whole(pieces):
+        for data, bytes_in in lines.whole(chunks):
             cut = self._last_cut(lines, data)
             if cut is not None and (cut or pending):
                 yield b"".join((*pending, data[:cut])), bytes_in if cut else before
@@ -85,12 +85,12 @@ class MultilineRecords(RecordKind):
             yield rest, before
 
     def read(
-        self, lines: Lines, pieces: Iterable[PieceAt], first_line: int
+        self, lines: Lines, chunks: Iterable[PieceAt], first_line: int
     ) -> Iterator[NumberedRecords]:
         # The lines of a record that might continue in the next batch.
         pending: list[Any] = []
         first = bytes_in = 0
-        for numbers, texts, bytes_in in super().read(lines, pieces, first_line):
+        for numbers, texts, bytes_in in super().read(lines, chunks, first_line):
             keys: list[int] = []
             values: list[Any] = []
             at = 0
