@@ -102,8 +102,7 @@ def rows_of(names: list[Any], columns: list[list[Any]]) -> list[dict[Any, Any]]:
 
 
 class RowsWithBadRecords(list[Any]):
-    """A list of frame rows, some of which are
-    :class:`~map_reduce.readers.text.lines.Undecodable`."""
+    """A list of frame rows that includes :class:`~map_reduce.readers.text.lines.Undecodable`."""
 
     def error(self) -> InputUnreadableError:
         """Return the error to raise if the job does not skip bad records."""
@@ -196,8 +195,7 @@ class DataFrameRows(Sequence[Any]):
         return DataFrameRows(self._names, self._fields, self._columns, numbers)
 
     def list_columns(self) -> list[tuple[Any, Any, Any]]:
-        """Return ``(name, field, array)`` for each column, or ``(name, None, list)`` for
-        objects."""
+        """Return each column's name, field and array. Object columns have None and a list."""
         rows = slice(self._numbers.start, self._numbers.start + len(self))
         return [
             (

@@ -25,8 +25,7 @@ def name_columns(written: Mapping[int, str]) -> dict[int, str]:
 
 
 def name_given_columns(given: Sequence[str]) -> tuple[str, ...]:
-    """Return unique names for ``Csv(header=[…])``. The last duplicate keeps its name, as in a
-    dict."""
+    """Return unique names for ``Csv(header=[…])``. As in a dict, the last duplicate wins."""
     last = {name: at for at, name in enumerate(given)}
     order = sorted(range(len(given)), key=lambda at: last[given[at]] != at)
     unique = _number_repeats([given[at] for at in order])

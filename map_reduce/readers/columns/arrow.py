@@ -32,8 +32,7 @@ _INT_MAX = (1 << 63) - 1
 def scan_table(
     lines: Lines, chunks: Iterable[PieceAt], number: int, wanted: WantedCells
 ) -> Iterator[ColumnRecords]:
-    """Yield a table's rows, numbered from ``number``. Raises the same errors as the table
-    reader."""
+    """Yield a table's rows, numbered from ``number``. Raises like the table reader."""
     for batch, bytes_in in read_record_batches(lines, chunks):
         has_all = {*wanted.names} <= {*batch.schema.names}
         rows = batch.select(wanted.sole_names) if has_all and wanted.sole_names else batch

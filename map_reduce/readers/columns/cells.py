@@ -93,8 +93,7 @@ class WantedCells(NamedTuple):
 
     @property
     def roles(self) -> tuple[int, int]:
-        """Scanner arguments: the number of key cells, and the code for the value's number
-        syntax."""
+        """The number of key cells and the code for the value's number syntax, for scanners."""
         function = self.function
         return len(function.fields), NUMBERS[function.decimal] if function.is_number else 0
 

@@ -150,8 +150,7 @@ def _encode_types(
 def scan_text(
     scanner: TextScanner, lines: Lines, chunks: Iterable[PieceAt], number: int
 ) -> Iterator[ColumnRecords]:
-    """Yield records, numbering lines from ``number``. Raises the same errors as the regular
-    reader."""
+    """Yield records, numbering lines from ``number``. Raises like the regular reader."""
     before = unusual_bytes = 0
     for data, bytes_in in get_record_kind(lines.format).whole(lines, chunks):
         start = 0

@@ -70,8 +70,7 @@ _TEXT_AFTER_QUOTE = csv.Error(
 
 
 class CsvRows(RecordKind):
-    """The reader for CSV rows. If quoting is enabled, line breaks in quoted fields do not end a
-    row."""
+    """The reader for CSV rows. Line breaks in quoted fields do not end a row."""
 
     follows_lines = False
 
@@ -393,8 +392,7 @@ class CsvReader:
             return None
 
     def _finish(self, rows: list[list[str]]) -> list[Any]:
-        """Convert rows to dicts if columns are named. Raise ValueError if a row's width is
-        wrong."""
+        """Convert rows to dicts if columns are named. Raise ValueError for a wrong width."""
         return self._to_dicts(rows) if self._named else rows
 
     def _finish_row(self, row: Any, number: int, text: str) -> Any:

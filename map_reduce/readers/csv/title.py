@@ -96,8 +96,7 @@ class _Row(NamedTuple):
 
 
 def find_title(sample: Sequence[str], separator: str, quoted: bool) -> Title:
-    """Determine how many of the sample's lines precede the header. ``separator`` is "" if
-    unknown."""
+    """Count the sample's lines above the header. ``separator`` is "" if unknown."""
     tables = [_parse(sample, sign, quoted) for sign in ([separator] if separator else SEPARATORS)]
     # If a separator gives all lines the same width, assume that it is correct, and ignore titles
     # that only other separators would find.
@@ -279,8 +278,7 @@ def _has_later_names(rows: list[_Row]) -> bool:
 
 
 def _has_table(above: list[_Row], names: _Row, is_apart: bool) -> bool:
-    """Return whether some rows above the header could be a table, such as one that gained a
-    column."""
+    """Return whether rows above the header could be a table, such as one that gained a column."""
     for cells, group in groupby(above, key=lambda row: len(row.cells)):
         run = [*group]
         may_be_prose = len(run) <= HEADING_LINES_MAX and not names.is_prose
@@ -353,8 +351,7 @@ def _judge(above: list[_Row], names: _Row, below: list[_Row], is_apart: bool) ->
 
 
 def _stands_out(names: _Row, below: list[_Row]) -> bool:
-    """Return whether the row has a word, other than a missing-value marker, above a numeric
-    column."""
+    """Return whether the row has a word (not a missing-value marker) above a numeric column."""
     for index, name in enumerate(names.cells):
         cells = [cell.strip() for row in below for cell in row.cells[index : index + 1]]
         is_word = not (re.fullmatch(UNKNOWN_VALUE, name.strip()) or _YEAR.fullmatch(name.strip()))
@@ -366,8 +363,7 @@ def _stands_out(names: _Row, below: list[_Row]) -> bool:
 
 
 def _is_repeated(names: _Row, below: list[_Row]) -> bool:
-    """Return whether a name recurs as a value in its column, ignoring repeats of the whole
-    header."""
+    """Return whether a name recurs as a value in its column, ignoring repeated header rows."""
     return any(
         name == cell != ""
         for row in below

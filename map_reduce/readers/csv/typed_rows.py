@@ -1,5 +1,4 @@
-"""Applies the ``types=`` and ``columns=`` arguments of ``Csv`` to batches of rows, column by
-column.
+"""Applies ``Csv``'s ``types=`` and ``columns=`` arguments to batches of rows, column by column.
 
 The user's converter functions are not part of a file's format, because only workers unpickle user
 code. They are sent with the job's other functions, and the format refers to them by number.

@@ -91,8 +91,7 @@ def _is_object(line: str) -> bool:
 
 
 def _begins_with_row(text: str, columns: Collection[str]) -> bool:
-    """Return whether the first JSON object is a row, rather than a wrapper around an array of
-    rows."""
+    """Return whether the first JSON object is a row, not a wrapper around an array of rows."""
     try:
         first, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):

@@ -49,8 +49,7 @@ class FileChoice:
         self._left_out.setdefault(reason, []).append(name)
 
     def accepts(self, name: str, *, is_hidden: bool = False) -> bool:
-        """Return whether to read a file. Do not call this for empty files, which need no
-        warning."""
+        """Return whether to read a file. Not for empty files, which need no warning."""
         if self._kind not in _FORMATS:
             self.note_read(name)
             return True
@@ -66,8 +65,10 @@ class FileChoice:
         return True
 
     def note_read(self, name: str) -> None:
-        """Record a file that is read regardless of its name. For plain lines, a README is data
-        too."""
+        """Record a file that is read regardless of its name.
+
+        A README causes a warning, unless the records are plain lines.
+        """
         if self._kind in RECORD_KINDS and is_readme(name) and not format_of_name(name):
             self._readmes.append(name)
 

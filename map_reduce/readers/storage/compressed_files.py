@@ -175,8 +175,7 @@ class _DamageReporter:
 
 
 class _UnpackedStream:
-    """A decompressed stream. If the data is corrupt, everything before the error is still
-    readable."""
+    """A decompressed stream that still returns all data that precedes any corruption."""
 
     def __init__(self, stream: Any, reporter: _DamageReporter) -> None:
         self._stream = DeferredErrorStream(stream) if hasattr(stream, "read1") else stream

@@ -31,9 +31,7 @@ _CREDENTIALS = (
     *("aws_access_key_id", "aws_secret_access_key", "aws_session_token"),
     *("account_key", "sas_token", "client_secret"),
 )
-"""Options that grant access to a file but do not select it. Headers, which can do both, are
-excluded.
-"""
+"""Options that grant access to a file but do not select it. Headers can do both."""
 
 
 _VERSION_FIELDS = (*_STRONG_FIELDS, "Last-Modified", "LastModified")
@@ -75,8 +73,7 @@ class StoredFile(NamedTuple):
     modified_ns: int = 0
 
     def is_encoded(self, format: TextFormat) -> bool:
-        """Return whether the file must be fully downloaded and decoded to be read in this
-        format."""
+        """Return whether reading the file in this format needs a full download and decoding."""
         return needs_decoding(self.encodings, self.address, is_text=get_record_kind(format).is_text)
 
 

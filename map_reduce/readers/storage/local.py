@@ -109,8 +109,7 @@ def read_tail(file: OpenFile, size: int) -> bytes:
 
 
 def tail_checksum(last: bytes, status: os.stat_result) -> int:
-    """Return a checksum of a file's inode and last bytes, which identifies it after it has
-    grown."""
+    """Return a checksum of a file's inode and last bytes, to identify it after it has grown."""
     return zlib.crc32(b"%d " % status.st_ino + last)
 
 

@@ -87,8 +87,7 @@ class RemoteFile:
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def _advance(self) -> None:
-        """Fetch the range at the current position. If reads are sequential, request the next
-        too."""
+        """Fetch the range at the current position. For sequential reads, request the next too."""
         start = self._position
         in_order = bool(self._data) and start == self._data_start + len(self._data)
         if not in_order:
@@ -159,8 +158,7 @@ class RemoteFile:
         return self._shared.read(whole, offset, size, self._download)
 
     def _download(self, whole: range) -> bytes:
-        """Fetch a shared range, and validate it now, since other workers will not query the
-        store."""
+        """Fetch a shared range, and validate it, since other workers will not query the store."""
         data = self._fetch(whole.start, whole.stop)
         self._check_ranges()
         return b"" if self.is_encoded else data

@@ -37,8 +37,7 @@ class SharedRanges:
     def read(
         self, whole: range, offset: int, size: int, download: Callable[[range], bytes]
     ) -> bytes:
-        """Read at an offset of the remote file from the range ``whole``. The result can be
-        short."""
+        """Read from the shared range ``whole`` at a file offset. The result can be short."""
         if (folder := DOWNLOADS.get()) is None:
             return b""
         path = folder / f"{self._name}-{whole.start}-{whole.stop}"

@@ -184,8 +184,7 @@ class RemoteStore:
         return list(entries.values() if isinstance(entries, Mapping) else entries)
 
     def can_omit_keys(self, folder: str, keys: Iterable[str]) -> bool:
-        """Return whether a recursive listing of the folder that returned ``keys`` might be
-        incomplete.
+        """Return whether the ``keys`` from a recursive folder listing might be incomplete.
 
         Call this method through :meth:`repeat`.
         """
@@ -250,13 +249,11 @@ class RemoteStore:
         return self.ask("cat_file", self.path, start=start, end=end)
 
     def check_ranges(self, split: FileText) -> StoredFile | None:
-        """Like :meth:`check`, but confirm that the ranges read so far came from the split's
-        file."""
+        """Confirm that the ranges read so far came from the split's file. See :meth:`check`."""
         return self.check(split)
 
     def check(self, split: FileText) -> StoredFile | None:
-        """Return the file's metadata. Raise InputChangedError if it has changed since it was
-        split."""
+        """Return the file's metadata. Raise InputChangedError if it changed after splitting."""
         status = self.stat()
         if status is None:
             raise vanished_error(split.path)

@@ -190,8 +190,7 @@ def _refusal(message: str) -> InputError:
 def transient_error(
     message: str, reason: str = "the store's response was incomplete"
 ) -> InputError:
-    """Return the error for a transient failure. Its ``__cause__`` allows a retry on another
-    node."""
+    """Return the error for a transient failure. Its ``__cause__`` lets another node retry."""
     error = InputUnreadableError(message)
     error.__cause__ = OSError(errno.EIO, reason)
     return error

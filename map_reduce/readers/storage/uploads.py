@@ -36,8 +36,7 @@ class PendingFile(Protocol):
 def upload(
     files: Any, path: Path, key: str, on_part: Callable[[], object], **options: Any
 ) -> PendingFile:
-    """Stage an upload of a whole file. ``on_part`` runs before each part, and can raise to
-    abort."""
+    """Stage the upload of a file. ``on_part`` runs before each part, and can raise to abort."""
     size = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
     file = files.open(key, "wb", block_size=size, autocommit=False, **options)
     # Remove the file from fsspec's transaction, because the caller commits it.

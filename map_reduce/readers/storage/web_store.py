@@ -206,8 +206,7 @@ class WebStore(RemoteStore):
     async def _request(
         self, address: str, byte_range: str = "", *, keep_alive: bool = True
     ) -> WebAnswer:
-        """Send a request. Return the response if it has data or rejects the range; otherwise
-        raise."""
+        """Send a request, and raise unless the response has data or rejects the range."""
         headers = {"Range": f"bytes={byte_range}"} if byte_range else {}
         if not keep_alive:
             headers["Connection"] = "close"

@@ -62,8 +62,7 @@ def repair_overflows(
 
 
 def _side_by_side(batches: Iterator[Any], others: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield pairs of batches with the same rows, even if the two readers use different batch
-    sizes."""
+    """Yield pairs of batches with the same rows, even if the readers' batch sizes differ."""
     other = None
     for batch in batches:
         while batch.num_rows:

@@ -38,8 +38,7 @@ PARTITION_TYPES: dict[str, Callable[[str], Any]] = {
 
 @lru_cache(maxsize=4096, typed=True)
 def name_partition_folder(column: str, value: Any) -> str:
-    """Return a folder name such as ``year=2026/``. Raise ValueError if the value cannot be
-    encoded."""
+    """Return a folder name such as ``year=2026/``. Raise ValueError for an unsupported value."""
     if value == _HIVE_NULL:
         raise ValueError(f"the text {_HIVE_NULL} stands for None in folder names")
     text = _HIVE_NULL if value is None else quote(str(value), safe="")

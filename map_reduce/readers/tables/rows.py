@@ -227,8 +227,7 @@ def read_record_batches(lines: Lines, chunks: Iterable[PieceAt]) -> Iterator[tup
 
 
 def to_dicts(lines: Lines, batch: Any, first_row: int) -> list[Any]:
-    """Convert a batch to dicts. If ``lines.keep_bad`` is set, bad rows become
-    :class:`Undecodable`."""
+    """Convert a batch to dicts. With ``lines.keep_bad``, bad rows become :class:`Undecodable`."""
     from map_reduce.readers.tables.arrow_values import column_values
 
     problems: dict[int, str] = {}

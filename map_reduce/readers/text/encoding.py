@@ -51,8 +51,7 @@ _ADVICE_BY_ENDING = {
 
 
 def detect_encoding(first: bytes, format: TextFormat, path: str) -> tuple[TextFormat, int]:
-    """Detect a file's encoding and line endings. Return the format and the byte-order mark's
-    length.
+    """Detect the encoding and line endings. Return the format and the byte-order mark's length.
 
     A byte-order mark overrides the user's encoding, which might have been chosen for many files.
     ``first`` must contain :data:`DETECTION_BYTES` bytes, or the whole file.

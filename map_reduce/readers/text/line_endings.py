@@ -29,8 +29,7 @@ BACKWARDS_BYTES_MAX = 4 << 20
 
 
 class LineEnds(NamedTuple):
-    """Finds an encoding's line terminator, ``mark``, at offsets that are multiples of its
-    length."""
+    """Finds the encoded line terminator ``mark``, at offsets that are multiples of its length."""
 
     mark: bytes
     encoding: str
@@ -38,8 +37,7 @@ class LineEnds(NamedTuple):
     """Whether the meaning of a line's bytes depends on earlier lines."""
 
     def last(self, data: bytes, before: int | None = None) -> int:
-        """Return the end offset of the last complete line up to ``before``, or 0 if there is
-        none."""
+        """Return the end offset of the last complete line up to ``before``, or 0 if none."""
         width = len(self.mark)
         at = data.rfind(self.mark, 0, before)
         while at > 0 and at % width:
