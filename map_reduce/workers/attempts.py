@@ -1,4 +1,4 @@
-"""The parts of running an attempt that a worker process and the inline pool share."""
+"""Helpers for running an attempt, shared by worker processes and the inline pool."""
 
 from __future__ import annotations
 
@@ -31,15 +31,16 @@ def run_order(
     gauge: MemoryGauge,
     answer: Callable[[LaneAnswers], None],
 ) -> tuple[Outcome, OutputData]:
-    """Run a task or a lane, with the arguments of ``run_attempt`` and ``run_lane``."""
+    """Run a task or a call stream. See ``run_attempt`` and ``run_lane`` for the arguments."""
     arguments = order, local, output, tracker, functions, node
     if isinstance(order.work, LaneWork):
-        from map_reduce.execution.loops.call_stream import run_lane  # late: jobs do not need it
+        # Imported lazily, because jobs do not need it.
+        from map_reduce.execution.loops.call_stream import run_lane
 
         return run_lane(*arguments, answer), None
     small = bytearray()
     folder = downloads_folder(output.parents[1], checked_job(order.attempt.job_id))
-    # A worker_user can write only into the folder of its own process.
+    # With the worker_user setting, a worker can write only to its own folder.
     token = DOWNLOADS.set(folder if os.access(folder.parent, os.W_OK) else None)
     try:
         outcome, path = run_attempt(*arguments, gauge, small)
@@ -50,14 +51,15 @@ def run_order(
 
 
 def find_call_status(tracker: ProgressTracker) -> CallStatus | None:
-    """Return the status of an attempt's calls, also before they have begun."""
+    """Return an attempt's call status. Before the first call, the status contains only the
+    quota."""
     latest = tracker.allowance
     status = tracker.call_status()
     return CallStatus(latest[0]) if status is None and latest is not None else status
 
 
 def with_calls_started(outcome: Outcome, order: StartAttempt, tracker: ProgressTracker) -> Outcome:
-    """Add to a failure how many calls with limits its attempt has begun."""
+    """Add the number of started calls to the outcome of a failed attempt that has call limits."""
     has_calls = isinstance(order.work, MapWork | LaneWork) and order.work.calls is not None
     if not (has_calls and isinstance(outcome, Failed)):
         return outcome

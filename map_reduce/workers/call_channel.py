@@ -1,5 +1,8 @@
-"""Carries allowances and stored answers from a node to one attempt, and the status of its calls
-back. The link of a lane also carries its items and their answers."""
+"""Connects a node with an attempt that has call limits.
+
+The link carries quotas and cached call results to the attempt, and the call status back to the
+node. A call stream's link also carries its items and their results.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,16 @@ from map_reduce.messages.timeouts import ALLOWANCE_TRANSIT_S
 
 
 class CallLink:
-    """Exists from an attempt's order on, also while its input is fetched and while it waits for a
-    slot. Safe to use from many threads.
+    """Passes quotas and lookup replies to an attempt, and tracks its call status. Thread-safe.
+
+    The link exists from the moment that the node receives the attempt, including while the attempt
+    fetches its input or waits for a slot.
 
     Args:
-        now_s: monotonic seconds.
+        now_s: a monotonic clock, in seconds.
 
     Attributes:
-        reply_parts: the parts of the reply to a lookup that the worker does not have yet.
+        reply_parts: the chunks of a lookup reply that have not yet been sent to the worker.
     """
 
     def __init__(self, allowance: Allowance, now_s: Callable[[], float]) -> None:
@@ -37,7 +42,7 @@ class CallLink:
         self._on_change: Callable[[], None] | None = None
 
     def allow(self, allowance: Allowance) -> None:
-        """Take a new or renewed allowance, unless a later one has come already."""
+        """Set a new or renewed quota, unless a newer version has already been received."""
         with self._lock:
             if allowance.version < self._allowance.version:
                 return
@@ -48,13 +53,13 @@ class CallLink:
             on_change()
 
     def reply(self, parts: Iterable[bytes]) -> None:
-        """Pass on the reply to the worker's lookup of stored answers."""
+        """Queue the reply to the worker's request for cached call results."""
         self.reply_parts.extend(parts)
         if (on_change := self._on_change) is not None:
             on_change()
 
     def connect(self, on_change: Callable[[], None]) -> None:
-        """Note that a worker gets the attempt. From now on, only it can confirm an allowance."""
+        """Attach the link to a worker. From now on, only that worker can confirm a quota."""
         with self._lock:
             self._on_change = on_change
             self._is_new = True
@@ -64,14 +69,14 @@ class CallLink:
         return self._on_change is not None
 
     def take(self) -> tuple[Allowance, float] | None:
-        """Return the allowance and the time of its arrival, if the worker does not have it yet."""
+        """Return the quota and the time it was received, or None if the worker already has it."""
         with self._lock:
             is_new = self._is_new
             self._is_new = False
             return (self._allowance, self._arrived_s) if is_new else None
 
     def note(self, status: CallStatus) -> bool:
-        """Note the worker's report. Returns whether the attempt is waiting for its calls."""
+        """Record the worker's call status, and return whether the attempt is waiting for calls."""
         with self._lock:
             earlier = self._status
             self._status = status
@@ -79,8 +84,10 @@ class CallLink:
 
     @property
     def status(self) -> CallStatus:
-        """The latest status. If the lease has run out, its allowance is empty: a new master must
-        not renew a share that the previous one may have given away."""
+        """The latest call status, with a quota of zero if the lease has expired.
+
+        A new master must not renew a quota that the previous master may have reassigned.
+        """
         with self._lock:
             status = self._status
             if self._now_s() - self._arrived_s < self._allowance.lease_s:
@@ -89,11 +96,14 @@ class CallLink:
 
 
 class LaneLink(CallLink):
-    """The link of a lane. A slot's thread calls the two functions, which must not block it.
+    """A ``CallLink`` that also carries a call stream's items and results.
+
+    ``on_status`` and ``on_answers`` run in a slot's thread, and must not block.
 
     Attributes:
-        feeds: those that the worker does not have yet, each with the files of its items.
-        idle_feed: the latest feed, if it says that the loop has no item for the lane.
+        feeds: the messages with items that have not yet been sent to the worker, each with its
+            items' files.
+        idle_feed: the latest feed message, if it says that the loop has no items for this stream.
     """
 
     def __init__(
@@ -112,8 +122,11 @@ class LaneLink(CallLink):
 
     @property
     def final_calls(self) -> int | None:
-        """How many calls the lane has begun, if it can begin no more without a new allowance.
-        None if its worker has not reported since the lease ran out."""
+        """The number of calls that the stream started before its quota expired.
+
+        None until the count is final, which is when the worker has reported after the lease
+        expired.
+        """
         with self._lock:
             expiry_s = self._arrived_s + self._allowance.lease_s + ALLOWANCE_TRANSIT_S
             known_s = self._noted_s if self.is_connected else self._now_s()
@@ -128,7 +141,7 @@ class LaneLink(CallLink):
             on_change()
 
     def end_if_idle(self) -> None:
-        """Add a feed that ends the lane, unless it received items meanwhile."""
+        """Queue a message that closes the call stream, if the stream is still idle."""
         with self._lock:
             if self.idle_feed is not None:
                 self.feeds.append((FeedLane(self.idle_feed.lane, (), ends=True), ()))

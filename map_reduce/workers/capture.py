@@ -1,17 +1,19 @@
-"""Passes what user code prints, to standard output and standard error, on to the node.
+"""Captures the standard output and standard error of user code for the node.
 
-Each stream of a worker process is a file that the node has created. So all output is kept however
-the process ends, the output of libraries and child processes is included, and no writer waits for a
-reader. The file of standard error also contains *marks*, each with the length of the other file at
-that moment. They give the order of the two streams, and show these events::
+Each of a worker's two streams is redirected to a file that the node has created. Output therefore
+survives any kind of exit, the output of libraries and child processes is included, and writers
+never block on a reader.
 
-    LOADING … LOADED   the functions of the job are loaded
-    RESTARTED          the attempt starts over, and can print the same again
-    PIECE              the attempt begins a piece; the mark has its first record, not a length
-    RECORD             a log record for the script follows; the mark has the length of that
+The standard error file also contains *marks*. A mark records the current length of the standard
+output file, so that the node can interleave the two streams. Marks also signal these events::
 
-When an attempt ends, the process reports the length of the file with the marks, so the node knows
-which lines are the attempt's. ``pool/output_reader.py`` reads the files.
+    LOADING … LOADED   the job's functions are being loaded
+    RESTARTED          the attempt starts over, and may print the same lines again
+    PIECE              a new partial output starts; the mark holds its first record, not a length
+    RECORD             a log record for the script follows; the mark holds the record's length
+
+When an attempt finishes, the worker reports the length of the standard error file, so that the node
+knows which lines belong to the attempt. ``pool/output_reader.py`` reads the files.
 """
 
 from __future__ import annotations
@@ -41,10 +43,10 @@ PIECE = b"p"
 RECORD = b"r"
 
 EVERYTHING = 1 << 62
-"""A length that stands for all of a file."""
+"""An offset beyond any real file size, meaning "read to the end of the file"."""
 
 _MARK_PREFIX = b"\x00\xf5\x1e\xc1mark\xfe"
-"""It is not valid UTF-8, and too long to occur in binary output by chance."""
+"""Starts every mark. It is invalid UTF-8, and too long to occur in binary output by chance."""
 
 _LENGTH_BYTES = 8
 MARK_BYTES = len(_MARK_PREFIX) + 1 + _LENGTH_BYTES
@@ -58,14 +60,14 @@ _OVERWRITTEN = (
 
 
 def stdout_path(folder: Path) -> Path:
-    """The file for standard output in a process's folder, until the process has opened it."""
+    """Return the path of a worker's standard output file. The path is removed once it is opened."""
     return folder / "stdout"
 
 
 class OutputMarker:
-    """Replaces ``sys.stdout`` and ``sys.stderr`` by streams that write marks.
+    """Replaces ``sys.stdout`` and ``sys.stderr`` with streams that write marks.
 
-    It uses its own copies of the descriptors, since user code can redirect 1 and 2 to its files.
+    Marks use duplicates of file descriptors 1 and 2, because user code can redirect the originals.
     """
 
     def __init__(self) -> None:
@@ -73,12 +75,12 @@ class OutputMarker:
         self._stdout: int | None = None
         self._pipes: stream_pipes.StreamPipes | None = None
         self.stdout_bytes = 0
-        """The length of standard output at the last mark."""
+        """Length of the standard output file at the time of the last mark."""
         sys.stdout = sys.__stdout__ = _text_stream(1, "<stdout>", self)  # type: ignore[misc]
         sys.stderr = sys.__stderr__ = _text_stream(2, "<stderr>", self)  # type: ignore[misc]
 
     def open_stdout(self, folder: Path, *, through_pipes: bool = False) -> None:
-        """Send standard output to its own file, which the node creates for the first attempt."""
+        """Redirect standard output to the file that the node created for the first attempt."""
         self._stdout = processes.open_output(stdout_path(folder))
         os.dup2(self._stdout, 1)
         if through_pipes:
@@ -87,13 +89,14 @@ class OutputMarker:
             self._pipes = stream_pipes.StreamPipes(self._stdout, self._stderr)
 
     def drain(self) -> None:
-        """Move the output that waits in pipes to the files."""
+        """Copy any output that is buffered in pipes to the output files."""
         if self._pipes is not None:
             self._pipes.drain()
 
     def mark(self, kind: bytes) -> None:
-        """Write a mark after the output so far."""
-        with contextlib.suppress(AttributeError, OSError, ValueError):  # closed by user code
+        """Flush standard output, and then write a mark."""
+        # User code may have closed or replaced the stream.
+        with contextlib.suppress(AttributeError, OSError, ValueError):
             sys.stdout.flush()
         self.write_mark(kind)
 
@@ -107,48 +110,60 @@ class OutputMarker:
             self.mark(LOADED)
 
     def mark_piece(self, first: int) -> None:
-        """Give the next lines to the task from this record on, which a later attempt can repeat."""
+        """Attribute the following lines to the partial output that starts at record ``first``.
+
+        A later attempt may process these records again and print the same lines.
+        """
         self.mark(ORDER)
-        with contextlib.suppress(OSError):  # closed by user code
+        # User code may have closed the descriptor.
+        with contextlib.suppress(OSError):
             os.write(self._stderr, _MARK_PREFIX + PIECE + first.to_bytes(_LENGTH_BYTES, "big"))
 
     def write_record(self, record: bytes, line: str) -> None:
-        """Write a log record after the output so far, in a form that cannot contain a mark. It
-        takes a single write, so the output of other threads and processes does not divide it."""
+        """Append a log record to the output, encoded so that it cannot contain a mark.
+
+        The record is written in a single call, so that other threads and processes cannot
+        interleave their output with it.
+        """
         self.write_mark()
         data = binascii.b2a_base64(record) + line.encode("utf-8", "backslashreplace")
         mark = _MARK_PREFIX + RECORD + len(data).to_bytes(_LENGTH_BYTES, "big")
         os.write(self._stderr, mark + data)
 
     def write_mark(self, kind: bytes = ORDER) -> None:
-        """Write a mark without flushing; one for the order only if standard output has grown."""
+        """Write a mark without flushing. ``ORDER`` marks are skipped if stdout has not grown."""
         self.drain()
-        with contextlib.suppress(OSError):  # closed by user code
+        # User code may have closed the descriptors.
+        with contextlib.suppress(OSError):
             length = 0 if self._stdout is None else os.lseek(self._stdout, 0, os.SEEK_CUR)
             if kind != ORDER or length != self.stdout_bytes:
                 os.write(self._stderr, _MARK_PREFIX + kind + length.to_bytes(_LENGTH_BYTES, "big"))
                 self.stdout_bytes = length
 
     def position(self) -> int:
-        """The position up to which the node must read to get all output so far."""
+        """Return the offset in the stderr file up to which the node must read to get all output."""
         self.write_mark()
         try:
             return os.lseek(self._stderr, 0, os.SEEK_CUR)
-        except OSError:  # closed by user code
+        except OSError:
+            # User code has closed the descriptor.
             return EVERYTHING
 
     def warn_of_overwriting(self) -> None:
-        """Warn if a file was written to through another descriptor, and go on at its end."""
-        with contextlib.suppress(OSError):  # closed by user code
+        """Warn if an output file was modified through another descriptor, and seek to its end."""
+        # User code may have closed the descriptors.
+        with contextlib.suppress(OSError):
             for file in () if self._pipes or self._stdout is None else (self._stderr, self._stdout):
                 before, size = os.lseek(file, 0, os.SEEK_CUR), os.fstat(file).st_size
-                if not before <= size <= os.lseek(file, 0, os.SEEK_CUR):  # others can be writing
+                # Read the offset again, because other threads or processes may be writing.
+                if not before <= size <= os.lseek(file, 0, os.SEEK_CUR):
                     os.lseek(file, max(before, size), os.SEEK_SET)
                     os.write(self._stderr, _OVERWRITTEN)
 
 
 class _MarkingFile(io.FileIO):
-    """Writes a mark after standard output, and before standard error."""
+    """A raw stream that writes a mark after each write to stdout, or before each write to
+    stderr."""
 
     def __init__(self, descriptor: int, marker: OutputMarker) -> None:
         super().__init__(descriptor, "w", closefd=False)
@@ -167,7 +182,7 @@ class _MarkingFile(io.FileIO):
 
 
 def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Write file names that are not UTF-8 as their bytes, and other surrogates as escapes."""
+    """Encode undecodable file names as their original bytes, and other surrogates as escapes."""
     try:
         return codecs.lookup_error("surrogateescape")(error)
     except UnicodeError:

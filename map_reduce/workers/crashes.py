@@ -1,4 +1,4 @@
-"""Describes the failure of an attempt whose worker process has ended."""
+"""Builds the ``Failed`` outcomes for worker crashes, timeouts and unhandled exceptions."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ from map_reduce.workers.trace_file import TraceEntry
 
 
 class AttemptPosition(NamedTuple):
-    """Where an attempt was when it ended."""
+    """The position in its input at which an attempt crashed or timed out."""
 
     trace_entry: TraceEntry | None  # the exact record, if the attempt was traced
-    current: str = ""  # as it last reported
+    current: str = ""  # the position from the last progress report
     records: int = 0
 
     def describe(self) -> str:
@@ -53,7 +53,7 @@ class AttemptPosition(NamedTuple):
         return f"after about {self.records} records" if self.records else ""
 
     def suspect(self, error: str, cause: str, sure: bool) -> Suspect | None:
-        """The record that the attempt was at, if known."""
+        """Return the current record as the suspected cause, or None if the record is unknown."""
         trace_entry = self.trace_entry
         if trace_entry is None:
             return None
@@ -64,10 +64,10 @@ class AttemptPosition(NamedTuple):
 def describe_timeout(
     order: StartAttempt, node: str, position: AttemptPosition, now_s: float
 ) -> Failed:
-    """Describe an attempt that exceeded its time limit and was killed.
+    """Return the outcome of an attempt that timed out and was killed.
 
-    A record that took half of the time is surely the cause. Otherwise the last record may just have
-    been the last.
+    The current record is blamed only if it used at least half of the timeout. Otherwise it may
+    simply have been running when the time ran out.
     """
     summary = f"still running after {order.rules.timeout_s:g} s, so it was stopped"
     trace_entry = position.trace_entry
@@ -94,16 +94,21 @@ def describe_timeout(
 def describe_crash(
     order: StartAttempt, node: str, cause_of_exit: str, killed: bool, position: AttemptPosition
 ) -> Failed:
-    """Describe an attempt whose process has ended; ``cause_of_exit`` says what is known about that.
+    """Return the outcome of an attempt whose worker process died.
 
-    ``killed``: whether by SIGKILL, for which the current record need not be the cause.
+    Args:
+        cause_of_exit: a description of how the process exited.
+        killed: whether the process received SIGKILL, in which case the current record may not be
+            the cause.
     """
     summary = f"the worker process died: {cause_of_exit}"
     where = (position.describe(), format_attempt(node, order.shown_attempt))
-    if "SIGILL" in cause_of_exit:  # the node's processor lacks an instruction
+    # SIGILL means that this node's processor does not support an instruction.
+    if "SIGILL" in cause_of_exit:
         return _failed(WorkerDiedError, summary, *where, retry=True, is_local=True)
     suspect = position.suspect(summary, WorkerDiedError.__name__, sure=not killed)
-    is_local = suspect is not None and order.skipping is not None  # before it is skipped
+    # Try a suspected record on another node before it is skipped.
+    is_local = suspect is not None and order.skipping is not None
     record = _number_in_split(order, suspect)
     return _failed(
         WorkerDiedError,
@@ -119,12 +124,13 @@ def describe_crash(
 def plan_search(
     order: StartAttempt, position: AttemptPosition, rest: Rest | None
 ) -> StartAttempt | None:
-    """Return the order that finds the bad record, if the process has ended in a batch.
+    """Return a follow-up attempt that finds the bad record, if the worker died within a batch.
 
-    A second such end shows that the batches have moved, so all records are then searched.
+    If the worker dies within a batch again, the batch boundaries have shifted, so the next search
+    covers all records.
 
     Args:
-        rest: the records that the attempt has given back.
+        rest: the records that the attempt has already returned to its master.
     """
     entry = position.trace_entry
     work = order.work
@@ -138,7 +144,10 @@ def plan_search(
 
 
 def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
-    """Return ``Failed.record``. Only the position of an item shows it, not that of a line."""
+    """Return the suspect's record number within its split, for ``Failed.record``, or 0 if unknown.
+
+    The number can be derived from the position of an item, but not from the position of a line.
+    """
     split = order.work.split if isinstance(order.work, MapWork) else None
     if suspect is None or not isinstance(split, InlineItems | BlockItems | PartItems):
         return 0
@@ -146,7 +155,7 @@ def _number_in_split(order: StartAttempt, suspect: Suspect | None) -> int:
 
 
 def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: str) -> Failed:
-    """Describe an attempt for which no process could be started."""
+    """Return the outcome of an attempt for which no worker process could be started."""
     summary = f"no worker process could be started in {tries} tries: {reason}"
     return _failed(
         JobError, summary, format_attempt(node, order.shown_attempt), retry=True, is_local=True
@@ -156,7 +165,7 @@ def describe_start_failure(order: StartAttempt, node: str, tries: int, reason: s
 def describe_exception(
     error: BaseException, attempt: AttemptId, node: str, memory_mb_max: int = 0
 ) -> Failed:
-    """Turn an exception that escaped from an attempt into its outcome."""
+    """Convert an attempt's unhandled exception to a ``Failed`` outcome."""
     where = format_attempt(node, attempt)
     if isinstance(error, MapReduceError):
         return to_failed_outcome(error, attempt, node)

@@ -6,17 +6,17 @@ from map_reduce.system.processes import describe_status
 from map_reduce.util import hints
 
 EXIT_CONNECTION_CLOSED = 113
-"""A worker process exits so if user code has closed its connection."""
+"""Exit status of a worker whose connection to the node was closed by user code."""
 
 EXIT_HAS_THREADS = 114
-"""A fork server exits so if it has other threads."""
+"""Exit status of a fork server that found additional threads and cannot fork safely."""
 
 EXIT_START_FAILED = 115
-"""A worker exits so if it could not start. The reason is in its error file."""
+"""Exit status of a worker that failed to start. Its error file contains the reason."""
 
 
 def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
-    """Say why a process was ended before memory ran out, and what to do."""
+    """Explain why the OOM guard killed a worker, and how to prevent that."""
     if cure := hints.raise_memory():
         return (
             f"it used {used_mb} MiB, more than the others, when the {limit_mb} MiB that this node "
@@ -31,7 +31,7 @@ def describe_oom_kill(used_mb: int, limit_mb: int) -> str:
 
 
 def describe_exit(status: int) -> str:
-    """Describe how a process ended, from an exit status as in ``Popen.returncode``."""
+    """Describe how a worker exited, given a status as in ``Popen.returncode``."""
     if status == EXIT_CONNECTION_CLOSED:
         return "the task closed file descriptors that it had not opened and that the process needs"
     return describe_status(status)

@@ -1,39 +1,47 @@
 """Defines the messages between a pool and its fork server.
 
-``pool/forkserver_client.py`` draws them. They use sockets that keep message boundaries
-(SOCK_SEQPACKET). First the fork server gets its options, separated by NULs: the lines of
-``LaunchSettings.arguments`` and, if there are modules to preload, environment variables in JSON,
-and these modules. Every later message is a letter, and for some a number in digits or names.
+``pool/forkserver_client.py`` has a diagram. The sockets preserve message boundaries
+(SOCK_SEQPACKET). The first message to the fork server contains three NUL-separated options: the
+lines of ``LaunchSettings.arguments``, environment variables as JSON, and the modules to preload.
+The last two matter only for preloading. Every later message is a single letter, followed in some
+cases by decimal numbers or module names.
 """
 
 from __future__ import annotations
 
 FORK = b"F"
-"""To the fork server, with four descriptors: a handle, and the worker's connection, lifeline and
-error file."""
+"""Asks the fork server for a new worker.
+
+Four file descriptors are attached: a handle, and the worker's connection, lifeline and error file.
+"""
 
 FORK_WITH_PIPELINES = b"P"
-"""The same, if the worker may need this library's modules for pipelines."""
+"""Like ``FORK``, for a worker that may need this library's pipeline modules."""
 
 IMPORT = b"I"
-"""To a fork server with packages, with the names of further modules."""
+"""Asks a preloading fork server to import more modules, whose names follow."""
 
 SERVING = b"S"
-"""From the fork server: it has imported everything. It answers the options and each ``IMPORT``."""
+"""Sent by the fork server when its imports are done, in reply to the options and each ``IMPORT``.
+"""
 
 KILL = b"K"
-"""To the fork server, on a handle."""
+"""Asks the fork server to kill a worker. Sent on that worker's handle."""
 
 OOM_KILLED = b"G"
-"""On a handle: the worker is being ended, since memory was running out. With the MiB that it used,
-and the limit."""
+"""Reports on a worker's handle that the OOM guard is killing the worker.
+
+The worker's memory usage and the memory limit follow, in MiB.
+"""
 
 FORKED = b"B"
-"""On a handle, with the process id. The worker sends it, so that it comes before the worker says
-that it is ready."""
+"""Reports a new worker's pid on its handle.
+
+The worker sends this message itself, which guarantees that it precedes ``Ready``.
+"""
 
 ENDED = b"E"
-"""On a handle, with the exit status as in ``Popen.returncode``. The last message."""
+"""The last message on a handle. The exit status follows, as in ``Popen.returncode``."""
 
 MESSAGE_BYTES_MAX = 32
 OPTIONS_BYTES_MAX = 100 << 10

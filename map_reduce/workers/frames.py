@@ -1,11 +1,14 @@
 """Defines the messages between a node and a worker process.
 
-A frame is a length (4 bytes, big-endian) and a msgpack array whose first element names its
-type. Both ends decode strictly. The node unpickles nothing: functions, data and exceptions
-are opaque bytes here, as they are between nodes. For printed lines see ``capture.py``.
+A frame consists of a length (4 bytes, big-endian) and a msgpack array whose first element is the
+message type. Both sides decode strictly. The node never unpickles anything: functions, data and
+exceptions are opaque bytes here, as they are between nodes. Printed output takes a different route,
+which ``capture.py`` describes.
 
-Like the modules of ``messages``, this has no ``from __future__ import annotations``: see
-``messages/base.py``.
+In messages about an attempt, ``number`` is the attempt's number from :class:`Run`.
+
+Like the modules in ``messages``, this module does not use ``from __future__ import annotations``.
+``messages/base.py`` explains why.
 """
 
 import functools
@@ -28,18 +31,18 @@ from map_reduce.messages.work import BatchProgressed, Outcome, Rest, StartAttemp
 T = TypeVar("T")
 
 FRAME_BYTES_MAX = 256 << 20
-"""A longer frame is an error. Large data is sent as a file instead."""
+"""Maximum size of a frame. Larger data is passed in a file."""
 
 REPORT_INTERVAL_S = 0.2
-"""How often a process reports the progress of its attempt."""
+"""Interval between a worker's progress reports."""
 
 CLEAN_UP_S_MAX = 10.0
-"""How long a process can take to clean up the values of ``per_worker`` functions."""
+"""Time limit for a worker to clean up its ``per_worker`` values."""
 
 _LENGTH_BYTES = 4
 
 _RECEIVE_BYTES = 1 << 16
-"""For each read. For larger ones malloc would get pages from the kernel each time."""
+"""Buffer size per ``recv``. With a larger size, malloc would request new pages on every call."""
 
 
 class _Frame(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -47,50 +50,55 @@ class _Frame(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Run(_Frame, frozen=True):
-    """Run this attempt."""
+    """Instructs a worker to run an attempt."""
 
-    number: int  # identifies the attempt in the process's reports
+    number: int  # identifies the attempt in all later messages
     order: StartAttempt
     local: LocalInput
-    folder: Path  # the process's own
-    threads: int = 0  # the process's share of the processors; 0: all
-    gpus: tuple[str, ...] = ()  # that it has for itself
-    worker_number: int = 1  # the process's own among the living workers of its node
+    folder: Path  # the worker's private folder
+    threads: int = 0  # number of processors that the worker can use; 0 means all
+    gpus: tuple[str, ...] = ()  # GPUs reserved for the worker
+    worker_number: int = 1  # unique among the node's live workers
 
 
 class CleanUp(_Frame, frozen=True):
-    """Stop user code, clean up the values of ``per_worker`` functions, and end."""
+    """Instructs a worker to stop user code, clean up its ``per_worker`` values, and exit."""
 
 
 class Recall(_Frame, frozen=True):
-    """Ask for an attempt back if it has not begun. There is always an answer."""
+    """Takes back an attempt if it has not started. The worker always replies with ``Recalled``."""
 
     number: int
 
 
 class Preempt(_Frame, frozen=True):
-    """Give back the records that this attempt has not begun: another job needs its slot."""
+    """Instructs an attempt to return its unprocessed records, because another job needs its
+    slot."""
 
     number: int
-    is_wanted: bool  # False: no longer
+    is_wanted: bool  # False cancels an earlier preemption
 
 
 class SlotsIdle(_Frame, frozen=True):
-    """Other slots could take over the records that this attempt has not begun."""
+    """Notifies an attempt that idle slots could take over its unprocessed records."""
 
     number: int
 
 
 class SetAllowance(_Frame, frozen=True):
-    """The allowance of an attempt. The first one comes just before its Run."""
+    """Sets an attempt's call quota. The initial quota is sent just before ``Run``."""
 
     number: int
     allowance: Allowance
-    arrived_s: float  # at the node, by the machine's monotonic clock; its lease counts from then
+    # When the node received the quota, on the machine's monotonic clock. The lease starts then.
+    arrived_s: float
 
 
 class FeedItems(_Frame, frozen=True):
-    """Items for the running lane. ``files`` has the path of each that is not inline, in order."""
+    """Delivers items to the running call stream.
+
+    ``files`` lists the paths of the items that are not inline, in order.
+    """
 
     number: int
     feed: FeedLane
@@ -98,84 +106,90 @@ class FeedItems(_Frame, frozen=True):
 
 
 class LookupReply(_Frame, frozen=True):
-    """A part of the reply to LookUp (``execution/calls/lookup_channel.py``)."""
+    """One chunk of the reply to ``LookUp`` (see ``execution/calls/lookup_channel.py``)."""
 
     number: int
     data: bytes
 
 
 class Ready(_Frame, frozen=True):
-    """The process has imported everything and is ready for an attempt."""
+    """Reports that the worker has finished its imports and can accept an attempt."""
 
 
 class Imported(_Frame, frozen=True):
-    """Loading the job's functions took long, and has imported these modules, after the job had set
-    these environment variables."""
+    """Lists the modules that a job's functions imported. Only sent if loading them was slow.
+
+    ``variables`` are the environment variables that the job set before these imports.
+    """
 
     names: tuple[str, ...]
     variables: dict[str, str | None]
 
 
 class Report(_Frame, frozen=True):
-    """The progress of the running attempt."""
+    """Reports the progress of the running attempt."""
 
-    number: int  # the number in Run
+    number: int
     records: int
     bytes_in: int
-    current: str  # where it is, for users: "line 12 of a.txt"
-    written: int = 0  # the process's output up to here is from this attempt or earlier ones
+    current: str  # human-readable position, such as "line 12 of a.txt"
+    written: int = 0  # printed output up to this offset belongs to this or earlier attempts
     calls: CallStatus | None = None
-    is_alive: bool = False  # its functions have given a sign of life since the last report
+    is_alive: bool = False  # whether user code has signalled liveness since the last report
     failures: Failures = Failures()
 
 
 class GaveBack(_Frame, frozen=True):
-    """The running attempt will not map the rest of its records. Repeated when it ends."""
+    """Reports that the running attempt will not map its remaining records. The outcome repeats
+    this."""
 
-    number: int  # the number in Run
+    number: int
     rest: Rest
 
 
 class Progressed(_Frame, frozen=True):
-    """The running attempt is in a slow call, and sends the results of its earlier calls."""
+    """Delivers the results of earlier calls while the running attempt is blocked in a slow call."""
 
-    number: int  # the number in Run
+    number: int
     event: BatchProgressed
     written: int  # see Report
 
 
 class EntryMade(_Frame, frozen=True):
-    """The running attempt has finished a file for the cache (``interface.entry_path``)."""
+    """Reports that the running attempt has written a cache entry (see ``interface.entry_path``)."""
 
-    number: int  # the number in Run
+    number: int
     name: EntryName
 
 
 class Answered(_Frame, frozen=True):
-    """News of the running lane. Large results have come as entries, named by their items."""
+    """Delivers results from the running call stream.
 
-    number: int  # the number in Run
+    Large results were sent earlier as entry files, which are named after their items.
+    """
+
+    number: int
     answers: LaneAnswers
     written: int = 0  # see Report
 
 
 class LookUp(_Frame, frozen=True):
-    """The running attempt asks for stored answers. It has one such request at a time."""
+    """Requests cached call results. An attempt has at most one outstanding request."""
 
-    number: int  # the number in Run
+    number: int
     request: bytes
 
 
 class RestartTimeout(_Frame, frozen=True):
-    """The timeout of the running attempt starts again after a delay, which is for imports."""
+    """Restarts the running attempt's timeout after a delay, which leaves time for imports."""
 
     delay_s: float
 
 
 class SetUpBegan(_Frame, frozen=True):
-    """A ``per_worker`` function was called. Until it ends, its time limit holds."""
+    """Reports that a ``per_worker`` function has started. Its own timeout applies while it runs."""
 
-    number: int  # of the set-up
+    number: int  # identifies the set-up, not the attempt
     name: str
     timeout_s: float
 
@@ -187,39 +201,44 @@ class SetUpBegan(_Frame, frozen=True):
 
 
 class SetUpEnded(_Frame, frozen=True):
-    """The function has returned, yielded or raised."""
+    """Reports that a ``per_worker`` function has returned, yielded or raised."""
 
     number: int
-    needs_clean_up: bool  # the process, for any of its values
+    needs_clean_up: bool  # whether any value in this worker has clean-up code
 
 
 class SetUpFailed(_Frame, frozen=True):
-    """The running attempt must fail, since it needs a value that cannot be made."""
+    """Fails the running attempt, because a ``per_worker`` value that it needs cannot be created."""
 
     text: str
-    is_local: bool = False  # whether another node may succeed
+    is_local: bool = False  # whether a retry on another node might succeed
 
 
 class CleanUpFailed(_Frame, frozen=True):
-    """A warning for the node's log."""
+    """Reports an error in the clean-up of a ``per_worker`` value. The node logs it as a warning."""
 
     text: str
 
 
 class Recalled(_Frame, frozen=True):
-    """The answer to Recall: the attempt is ``given_back`` and will not begin here, or it has
-    begun."""
+    """The reply to ``Recall``.
+
+    If ``given_back`` is true, the worker will not run the attempt. Otherwise the attempt has
+    started.
+    """
 
     number: int
     given_back: bool
 
 
 class Ended(_Frame, frozen=True):
-    """The attempt has ended. Attempts end in the order in which they came.
+    """Reports that an attempt has finished. Attempts finish in the order in which they were sent.
 
-    ``output``: whether there is a file at Run's path. ``recycle``: why this process must not be
-    used again, or "". ``small``: the output itself, if it is not in a file. ``written``: see
-    Report.
+    Attributes:
+        output: whether the attempt wrote an output file in the worker's folder.
+        recycle: the reason why the worker must be replaced, or "" if it can be reused.
+        small: the output data, if it was not written to a file.
+        written: as in :class:`Report`.
     """
 
     number: int
@@ -238,10 +257,11 @@ _encoder = msgspec.msgpack.Encoder(enc_hook=bytes)
 
 
 def encode_frame(message: _Frame) -> bytes:
-    """Encode one frame.
+    """Encode a message as a length-prefixed frame.
 
     Raises:
-        ProtocolError: the frame is longer than FRAME_BYTES_MAX, or has text that is not Unicode.
+        ProtocolError: the frame exceeds FRAME_BYTES_MAX, or contains a string that is not valid
+            Unicode.
     """
     try:
         body = _encoder.encode(message)
@@ -257,17 +277,17 @@ def encode_frame(message: _Frame) -> bytes:
 
 
 class FrameReader(Generic[T]):
-    """Cuts a stream of bytes into messages of the type that ``decoder`` knows."""
+    """Splits a byte stream into frames, and decodes them with ``decoder``."""
 
     def __init__(self, decoder: msgspec.msgpack.Decoder[T]) -> None:
         self._decoder = decoder
         self._buffer = bytearray()
 
     def receive(self, sock: socket.socket) -> bool:
-        """Read from ``sock``, and wait only as long as it does. Returns False at its end.
+        """Read from ``sock`` once, and return False at EOF. Blocks only if the socket is blocking.
 
         Raises:
-            BlockingIOError: there is nothing to read, and the socket does not wait.
+            BlockingIOError: the socket is non-blocking and has no data.
         """
         try:
             data = sock.recv(_RECEIVE_BYTES)
@@ -277,14 +297,14 @@ class FrameReader(Generic[T]):
         return bool(data)
 
     def take(self, data: bytes) -> None:
-        """Add bytes that were received."""
+        """Append received bytes to the buffer."""
         self._buffer += data
 
     def messages(self) -> Iterator[T]:
-        """Yield the complete messages.
+        """Yield all complete messages in the buffer.
 
         Raises:
-            ProtocolError: the bytes are no valid message.
+            ProtocolError: the buffer contains an invalid frame.
         """
         while len(self._buffer) >= _LENGTH_BYTES:
             length = int.from_bytes(self._buffer[:_LENGTH_BYTES], "big")
@@ -303,12 +323,12 @@ class FrameReader(Generic[T]):
 
 
 def worker_frame_reader() -> FrameReader[ToWorker]:
-    """Reads the messages to a worker process."""
+    """Return a reader for the messages that a worker receives from its node."""
     return FrameReader(_decoder(ToWorker))
 
 
 def node_frame_reader() -> FrameReader[FromWorker]:
-    """Reads the messages from a worker process."""
+    """Return a reader for the messages that a node receives from a worker."""
     return FrameReader(_decoder(FromWorker))
 
 
@@ -322,7 +342,7 @@ def _path(path: bytes) -> Path:
 
 
 def _decode_hook(kind: type, data: Any) -> Any:
-    """Decode a path. Paths are sent as bytes, since they need not be valid text."""
+    """Decode a ``Path``. Paths are sent as bytes, because they need not be valid Unicode."""
     if kind is Path and type(data) is bytes:
         return _path(data)
     raise TypeError(f"{type(data).__name__} for {kind.__name__}")

@@ -1,7 +1,7 @@
-"""Runs attempts in the script itself, for ``ServerInterface("inline")``.
+"""Runs attempts inside the script's process, for ``ServerInterface("inline")``.
 
-The pool has no process and no thread. It only queues attempts, and a thread that waits for a job
-runs those of that job (``docs/decisions/0063-inline-is-a-pool.md``).
+The pool has no processes or threads of its own. It only queues attempts, and the thread that waits
+for a job runs that job's attempts (``docs/decisions/0063-inline-is-a-pool.md``).
 """
 
 from __future__ import annotations
@@ -57,14 +57,19 @@ if TYPE_CHECKING:
 
 
 class LentFunctions:
-    """The script's own functions. Attempts find them by ``token`` while this object lives."""
+    """The script's original function objects, for use by inline attempts.
+
+    Attempts can look them up by ``token`` for as long as this object is alive.
+    """
 
     def __init__(self, functions: JobFunctions, cache: Cache | None) -> None:
         self.token = os.urandom(TOKEN_BYTES)
         self.loaded = assemble_functions(functions)
         self.guard: StateGuard | None = None
-        if cache is not None and cache.version is None:  # a version stands for all their variables
-            from map_reduce.execution.cache import state_guard  # late: few runs need it
+        # An explicit cache version stands in for the functions' variables, so they need no guard.
+        if cache is not None and cache.version is None:
+            # Imported lazily, because few runs need it.
+            from map_reduce.execution.cache import state_guard
 
             self.guard = state_guard.StateGuard(functions)
 
@@ -73,8 +78,8 @@ class InlinePool:
     """A ``NodePool`` whose attempts run in the threads that call :meth:`run_next`.
 
     Args:
-        node: names the node in messages.
-        scratch: a folder for the files of attempts.
+        node: the node's name in error messages.
+        scratch: a folder for the attempts' files.
     """
 
     slots = 1
@@ -85,29 +90,32 @@ class InlinePool:
         self._numbers = itertools.count()
         self._lent: weakref.WeakValueDictionary[bytes, LentFunctions]
         self._lent = weakref.WeakValueDictionary()
-        self._lock = threading.RLock()  # the garbage collector can end a loop at any moment
+        # The lock is reentrant, because the garbage collector can stop a loop at any time.
+        self._lock = threading.RLock()
         self._kept: dict[str, LentFunctions] = {}
         self._queued: list[Assignment] = []
         self._running: dict[Assignment, ProgressTracker] = {}
         self._listeners: list[tuple[str, Callable[[], None]]] = []
         self._begun_jobs: set[str] = set()
-        self._guards: dict[str, StateGuard] = {}  # of the jobs that the script is waiting for
+        # State guards of the jobs that the script is waiting for, by job id.
+        self._guards: dict[str, StateGuard] = {}
         self._is_closed = False
 
     def lend(self, functions: JobFunctions, cache: Cache | None) -> LentFunctions:
-        """Register functions, whose token then travels in place of their pickle."""
+        """Register a job's functions. The returned object's token is sent instead of their
+        pickle."""
         lent = LentFunctions(functions, cache)
         self._lent[lent.token] = lent
         return lent
 
     def keep(self, job_id: str, lent: LentFunctions) -> None:
-        """Keep functions until this job is stopped."""
+        """Keep registered functions alive until the job is stopped."""
         with self._lock:
             self._kept[job_id] = lent
 
     @contextmanager
     def hearing(self, job_id: str, wake: Callable[[], None]) -> Iterator[None]:
-        """Call ``wake`` whenever an attempt of this job is queued. It must not wait."""
+        """Call ``wake`` whenever an attempt of the job is queued. ``wake`` must not block."""
         listener = job_id, wake
         with self._lock:
             self._listeners.append(listener)
@@ -120,11 +128,13 @@ class InlinePool:
                 guard.end_wait()
 
     def run_next(self, job_id: str, unless: Callable[[], bool] = bool) -> bool:
-        """Run the first queued attempt of a job or a check in this thread, and return whether there
-        was one. None begins while another one of the job runs, or if ``unless()`` is true.
+        """Run the next queued attempt of a job or check in this thread. Return whether one ran.
+
+        Nothing runs if another attempt of the job is running, or if ``unless()`` returns true.
 
         Raises:
-            KeyboardInterrupt, SystemExit, BdbQuit: user code has raised it. The attempt has failed.
+            KeyboardInterrupt, SystemExit, BdbQuit: user code raised this exception, and the attempt
+                failed.
         """
         with self._lock:
             task = next(_of_job(self._queued, job_id), None)
@@ -146,7 +156,10 @@ class InlinePool:
         return True
 
     def clean_up(self, job_id: str) -> None:
-        """Do what the end of a job's worker processes would do. Its waiting thread calls this."""
+        """Clean up after a job, as the exit of its worker processes normally would.
+
+        Called by the thread that waits for the job.
+        """
         with self._lock:
             self._begun_jobs.discard(job_id)
             self._guards.pop(job_id, None)
@@ -164,7 +177,7 @@ class InlinePool:
                     wake()
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """Drop attempts. One that runs cannot be interrupted, but its outcome is not reported."""
+        """Cancel attempts. A running attempt is not interrupted, but its outcome is discarded."""
         with self._lock:
             for task in (*self._queued, *self._running):
                 task.stopped |= matches(task.order.attempt, job_id, *further)
@@ -181,10 +194,10 @@ class InlinePool:
             return len(self._queued) < len(before)
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
-        """Do nothing: the node keeps the outputs."""
+        """Do nothing, because the node stores the outputs."""
 
     def expect(self, tasks: int | None = None) -> None:
-        """Do nothing: there is no process to start."""
+        """Do nothing, because this pool has no processes to start."""
 
     def running(self) -> tuple[Running, ...]:
         with self._lock:
@@ -217,7 +230,7 @@ class InlinePool:
             folder.mkdir()
             with inline.in_script(task.job.job_id):
                 outcome, output = self._run_in(folder, task, tracker)
-        except BaseException as error:  # noqa: BLE001  the attempt needs an outcome
+        except BaseException as error:  # noqa: BLE001  every attempt must report an outcome
             raised.append(error)
             outcome = describe_exception(error, task.order.shown_attempt, self._node)
             output = None
@@ -273,7 +286,8 @@ def _of_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignment]:
 
 @contextmanager
 def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
-    """Do the work of a worker's second thread, if the attempt has limits for calls or a cache."""
+    """Run the equivalent of a worker's watcher thread, if the attempt has call limits or a
+    cache."""
     link, work = task.calls, task.order.work
     if link is None and not (isinstance(work, MapWork) and work.cache is not None):
         yield
@@ -299,7 +313,10 @@ def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
 
 
 def _pass_on(link: CallLink, tracker: ProgressTracker, lock: threading.Lock) -> None:
-    """Give a running attempt what its node has for it. Several threads of the node call this."""
+    """Forward pending quotas, lookup replies and items from the node to a running attempt.
+
+    Several of the node's threads call this function.
+    """
     with lock:
         if (latest := link.take()) is not None:
             tracker.allow(latest[0])

@@ -1,7 +1,7 @@
-"""Defines the interface between a node and its pool of workers.
+"""Defines the interface between a node and its worker pool.
 
-Like the modules of ``messages``, this has no ``from __future__ import annotations``: see
-``messages/base.py``.
+Like the modules in ``messages``, this module does not use ``from __future__ import annotations``.
+``messages/base.py`` explains why.
 """
 
 import math
@@ -36,84 +36,109 @@ if TYPE_CHECKING:
     from map_reduce.workers.call_channel import CallLink
 
 OutputData = Path | bytes | None
-"""An attempt's output: a file, which then belongs to the receiver; the bytes of a small map output;
-or None, if the outcome contains everything."""
+"""An attempt's output: a file path, the bytes of a small map output, or None.
+
+The receiver takes ownership of a file. None means that the outcome already contains all data.
+"""
 
 
 class WorkerPool(Protocol):
-    """The processes that run user code on one node. Safe to use from many threads."""
+    """The processes that run user code on one node. Implementations are thread-safe."""
 
     slots: int
 
     def submit(self, task: "Assignment") -> None:
-        """Run an attempt when a slot is free.
+        """Run an attempt as soon as a slot is free.
 
-        A worker that dies or exceeds its time is replaced, and the outcome is a Failed. After
-        :meth:`stop` of the attempt, ``ended`` is not called.
+        If the worker dies or times out, it is replaced and the outcome is ``Failed``. The ``ended``
+        callback is not called for an attempt that was cancelled with :meth:`stop`.
         """
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """End the attempts, running or queued, whose id begins with these values (:func:`matches`),
-        without reporting them."""
+        """Cancel the running and queued attempts whose ids start with the given fields.
+
+        Their outcomes are not reported. :func:`matches` defines the comparison.
+        """
 
     def withdraw(self, attempt: AttemptId) -> bool:
-        """Stop an attempt if it surely has not begun. Returns whether it was stopped."""
+        """Cancel an attempt if it has definitely not started, and return whether it was
+        cancelled."""
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
-        """Delete the map outputs and side inputs whose names begin like this, if the pool keeps
-        any."""
+        """Delete any map outputs and side inputs that the pool stores under these name prefixes."""
 
     def running(self) -> tuple[Running, ...]:
-        """The tasks' attempts that are in slots now."""
+        """Return the task attempts that currently occupy a slot."""
 
     def busy(self) -> int:
-        """How many attempts run or wait."""
+        """Return the number of running and queued attempts."""
 
     def close(self) -> None:
-        """Kill all worker processes and return when they and the pool's threads have ended."""
+        """Kill all worker processes, and wait for them and the pool's threads to exit."""
 
 
 class NodePool(WorkerPool, Protocol):
-    """A pool that can prepare for work."""
+    """A worker pool that can start processes in advance."""
 
     def expect(self, tasks: int | None = None) -> None:
-        """Prepare for ``tasks`` tasks that will arrive soon. None means one per slot."""
+        """Prepare to receive ``tasks`` tasks soon. None means one task per slot."""
 
 
 LAST_LINES = 20
-"""How many lines of an attempt's output are added to the message of its failure."""
+"""Number of trailing output lines to include in a failed attempt's error message."""
 
 
 class JobKey(NamedTuple):
-    """What a worker process belongs to: a job with its functions."""
+    """Identifies the job and the functions to which a worker process is dedicated."""
 
     job_id: str
-    functions: bytes  # their digest, if the node computes digests
+    functions: bytes  # digest of the functions, if the node computes digests
     imports: bytes = b""  # see messages.Functions
-    workers_max: int = 0  # on this node; 0: no limit
-    gpus: int = 0  # for each worker
+    workers_max: int = 0  # worker limit on this node; 0 means unlimited
+    gpus: int = 0  # GPUs per worker
 
     @property
     def is_limited(self) -> bool:
-        """Whether its workers are counted, and have their own share of processors or GPUs."""
+        """Whether the job limits its workers or needs GPUs.
+
+        Each worker of such a job gets its own allocation of processors or GPUs.
+        """
         return bool(self.workers_max or self.gpus)
 
     @property
     def whole(self) -> "JobKey":
-        """The job with any functions. An executor has several, but one share and one limit."""
+        """The key of the job as a whole, ignoring its functions.
+
+        An executor runs several functions, but has a single fair share and a single worker limit.
+        """
         return JobKey(self.job_id, b"", b"", self.workers_max, self.gpus)
 
 
 class Assignment(msgspec.Struct, eq=False):
-    """An attempt from submission to report. The pool's lock guards the fields that change.
+    """The state and callbacks of an attempt, from its submission until its outcome is reported.
 
-    A thread of the pool calls the functions, which must not block it: ``ended`` once, with the
-    outcome and the output of a map or a large reduce; before that ``gave_back`` if the attempt
-    leaves records to others, ``wrote`` with what user code prints, and ``made_entry`` with the name
-    and the file of each entry for the cache. ``calls`` is set if its stage has limits for calls.
-    ``supervised`` is entered for as long as entries can come, also if the attempt is stopped.
-    ``progressed`` gets the results that a batch of calls sends before it ends.
-    ``look_up`` gets each of its requests for stored answers, and replies through ``calls``.
+    The pool's lock guards the mutable fields. The callbacks run in a pool thread and must not
+    block.
+
+    Attributes:
+        ended: called once, with the outcome and the output of a map or a large reduce.
+        gave_back: called before ``ended`` if the attempt returns records for other tasks to
+            process.
+        wrote: called with the lines that user code prints.
+        made_entry: called with the name and file of each new cache entry.
+        calls: the channel to the attempt, if its stage has call limits.
+        look_up: called with each request for cached call results. It replies through ``calls``.
+        supervised: a context that is active for as long as the attempt can produce cache entries,
+            even if the attempt is stopped.
+        progressed: called with the results that a batch of calls sends before it finishes.
+        has_idle_slots: returns whether the master has reported idle slots since it sent ``order``.
+        number: a unique number, which the pool assigns.
+        is_preempted: whether another job needs the attempt's slot.
+        rest: the records that the attempt has returned to its master.
+        entries: the names of the cache entries produced so far. Only tracked for traced attempts.
+        next_order: set if a new process has to search one of the attempt's batches for a bad
+            record.
+        is_check: whether the attempt is part of a job's submission rather than one of its tasks.
     """
 
     order: StartAttempt
@@ -126,19 +151,19 @@ class Assignment(msgspec.Struct, eq=False):
     look_up: Callable[[bytes], None] = lambda request: None
     supervised: Callable[[], AbstractContextManager[None]] = nullcontext
     progressed: Callable[[BatchProgressed], None] = lambda event: None
-    has_idle_slots: Callable[[], bool] = lambda: False  # by its master's word since the order
-    number: int = -1  # unique in the pool, which sets it
+    has_idle_slots: Callable[[], bool] = lambda: False
+    number: int = -1
     stopped: bool = False
-    is_preempted: bool = False  # another job needs its slot
+    is_preempted: bool = False
     records: int = 0
     bytes_in: int = 0
     failures: Failures = Failures()
     current: str = ""
     last_lines: deque[str] = msgspec.field(default_factory=lambda: deque(maxlen=LAST_LINES))
-    rest: Rest | None = None  # the records that it has given back
-    entries: set[str] = msgspec.field(default_factory=set)  # those of a traced attempt so far
-    next_order: StartAttempt | None = None  # set if a new process is to search one of its batches
-    is_check: bool = False  # it belongs to a job's submission, and is no task of the job
+    rest: Rest | None = None
+    entries: set[str] = msgspec.field(default_factory=set)
+    next_order: StartAttempt | None = None
+    is_check: bool = False
     job: JobKey = JobKey("", b"")
 
     def __post_init__(self) -> None:
@@ -151,49 +176,55 @@ class Assignment(msgspec.Struct, eq=False):
 
     @property
     def is_last(self) -> bool:
-        """Whether its process must run nothing afterwards. A sample is mapped by the job's
-        functions, which may have kept data about it."""
+        """Whether the worker must be replaced after this attempt.
+
+        This applies to sampling: it runs the job's functions, which may retain state from the
+        sample.
+        """
         return isinstance(self.order.work, SampleWork)
 
     @property
     def is_divisible(self) -> bool:
-        """Whether its master takes back the records that it has not begun."""
+        """Whether the attempt can return its unprocessed records to its master."""
         work = self.order.work
         if isinstance(work, LaneWork):
             return True
         return isinstance(work, MapWork | WholeWork) and math.isfinite(work.patience_s)
 
     def folder(self, scratch: Path) -> Path:
-        """The folder of a process whose first attempt this is. Deleted after the process."""
+        """Return the private folder for a worker whose first attempt this is.
+
+        The folder is deleted when the worker exits.
+        """
         search = "" if self.order.search is None else f"-{self.order.search.first}"
         return scratch / f"attempt-{self.number}{search}"
 
     def delivery(self, scratch: Path) -> Path:
-        """The file for its output once that is complete."""
+        """Return the path to which the attempt's completed output is moved."""
         return scratch / f"output-{self.number}"
 
 
 def downloads_folder(scratch: Path, job_id: str) -> Path:
-    """The folder that a job's workers create to share downloads. Deleted after the job."""
+    """Return the folder in which a job's workers share downloads. It is deleted after the job."""
     return scratch / f"downloads-{job_id.encode().hex()}"
 
 
 def output_path(folder: Path, number: int) -> Path:
-    """The file for an attempt's output, in the folder of its process."""
+    """Return the path of an attempt's output file in its worker's folder."""
     return folder / f"output-{number}"
 
 
 def entry_path(folder: Path, number: int, name: str) -> Path:
-    """The file with an entry that an attempt has made for the cache."""
+    """Return the path of a cache entry that an attempt has written."""
     return folder / f"entry-{number}-{name}"
 
 
 def trace_file_path(folder: Path, number: int) -> Path:
-    """The file where a traced attempt notes each record (``trace_file.py``)."""
+    """Return the path at which a traced attempt logs its current record (``trace_file.py``)."""
     return folder / f"note-{number}"
 
 
 def matches(attempt: AttemptId, job_id: str, *further: str | int) -> bool:
-    """Whether the fields of the attempt's id begin with these values."""
+    """Return whether the leading fields of an attempt's id equal the given values."""
     wanted = job_id, *further
     return msgspec.structs.astuple(attempt)[: len(wanted)] == wanted

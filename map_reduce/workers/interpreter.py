@@ -1,10 +1,10 @@
 """Starts Python interpreters for worker processes and their fork servers.
 
-A new interpreter inherits from its node only what it is given. So it copies no lock that some
-thread happened to hold, and keeps no file of the node open.
+Unlike a fork, a new interpreter inherits only what is explicitly passed to it. It cannot inherit a
+lock that another thread happened to hold, and it does not keep the node's files open.
 
-A script with an embedded node starts an interpreter before it imports anything else of this
-library, so both import at the same time. That is why this module imports little.
+A script with an embedded node starts an interpreter before it imports the rest of this library, so
+that both processes import in parallel. This module must therefore have few imports.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ END_WAIT_S = 5.0
 _PATH_VARIABLE = "MAP_REDUCE_WORKER_PATH"
 
 _HIDDEN = "MAP_REDUCE_HIDDEN_"
-"""The prefix of a variable that an interpreter must not see until it has started."""
+"""Prefix that hides an environment variable from an interpreter until it has started."""
 
 _FLAGS = {
     "optimize": "O",
@@ -38,14 +38,14 @@ _FLAGS = {
 }
 
 _REPORTING_OPTIONS = ("importtime", "showrefcount", "warn_default_encoding")
-"""Options of ``-X`` whose reports would be taken for the output of a job."""
+"""``-X`` options that workers do not inherit, because their reports would mix with job output."""
 
 _HIDDEN_WARNINGS = ("Deprecation", "PendingDeprecation", "Import", "Resource")
-"""The warnings that Python shows only with ``-X dev``."""
+"""Warning categories that Python hides by default but shows with ``-X dev``."""
 
-# The import path is set before any import, so that no file in the current folder can replace a
-# module of this library or of the standard library. The garbage collector is off because imports
-# make little garbage.
+# The import path is set first, so that a file in the working folder cannot shadow a module of this
+# library or the standard library. Garbage collection is disabled, because imports create little
+# garbage.
 _BOOT = (
     "import gc; gc.disable(); "
     f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split('\\n'); "
@@ -56,22 +56,24 @@ _BOOT = (
 
 
 def inherited_state() -> tuple[object, ...]:
-    """Return the state that a new interpreter inherits from this process and keeps.
+    """Return a snapshot of the state that a new interpreter would inherit from this process.
 
-    It takes about 20 microseconds, once for each job.
+    This takes about 20 microseconds, and is done once per job.
     """
     try:
         folder = os.getcwd()
     except OSError:
-        folder = ""  # it was deleted
-    # Use the dict inside os.environ if it is the standard library's: os.environ itself would decode
+        # The working folder was deleted.
+        folder = ""
+    # Copy the dict behind the standard os.environ, because iterating over os.environ would decode
     # every name and value.
     variables = dict(getattr(os.environ, "_data", os.environ))
     return variables, [*sys.path], folder, processes.read_umask(), processes.library_folders()
 
 
 def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[str, str]:
-    """A worker process's environment. ``wanted``: variables to keep even if they look secret."""
+    """Return ``environ`` without the variables that look like secrets, unless they are
+    ``wanted``."""
     return {
         name: value for name, value in environ.items() if name in wanted or not looks_secret(name)
     }
@@ -80,7 +82,7 @@ def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[
 def worker_environment(
     hash_seed: int = 0, wanted: frozenset[str] = frozenset(), user_variables: Mapping[str, str] = {}
 ) -> dict[str, str]:
-    """The environment of an interpreter that starts now."""
+    """Return the environment for a new worker or fork server."""
     return {
         **without_secrets(os.environ, wanted),
         **user_variables,
@@ -91,34 +93,37 @@ def worker_environment(
 
 
 def boot_arguments(module: str) -> list[str]:
-    """The arguments with which Python runs ``main()`` of a module of ``child/``."""
+    """Return the Python arguments that run ``main()`` of a module in ``child/``."""
     return [*_interpreter_flags(), "-c", _BOOT.replace("{module}", module)]
 
 
 def _interpreter_flags() -> list[str]:
-    """Return the flags of this interpreter that its workers get too.
+    """Return the command-line flags that workers inherit from this interpreter.
 
-    ``-W`` is not among them. Filters of warnings come with each job and apply after its imports,
-    whose warnings the script has already shown or suppressed. For ``-E`` and ``-I``, see
-    :func:`boot_environment`.
+    ``-W`` is not inherited. Each job brings its own warning filters, which apply after its imports,
+    because the script has already shown or suppressed the import warnings. For ``-E`` and ``-I``,
+    see :func:`boot_environment`.
     """
     counts = {letter: getattr(sys.flags, name, 0) for name, letter in _FLAGS.items()}
     flags = [f"-{letter * count}" for letter, count in counts.items() if count]
-    if sys.flags.no_site and not hasattr(builtins, "quit"):  # else site.main() was called later
+    # If quit() exists despite -S, the program has called site.main() itself.
+    if sys.flags.no_site and not hasattr(builtins, "quit"):
         flags.append("-S")
     for name, value in sys._xoptions.items():
         if name not in _REPORTING_OPTIONS:
             flags += ["-X", name if value is True else f"{name}={value}"]
-    if "dev" in sys._xoptions:  # until a job brings its filters
+    # Suppress the extra warnings of development mode until a job installs its own filters.
+    if "dev" in sys._xoptions:
         flags += [f"-Wignore::{name}Warning" for name in _HIDDEN_WARNINGS]
     return flags
 
 
 def boot_environment(environment: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the environment with which Python has to start, so that its code finds this one.
+    """Return the environment to start Python with, so that its code later sees ``environment``.
 
     With ``-E`` or ``-I``, a worker would also ignore PYTHONHASHSEED, on which all workers must
-    agree. So it gets neither flag, and the other variables of Python are hidden during its start.
+    agree. Workers therefore get neither flag. Instead, the other PYTHON* variables are hidden
+    during startup.
     """
     if not sys.flags.ignore_environment:
         return environment
@@ -129,24 +134,24 @@ def boot_environment(environment: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def _open_unnamed_file() -> int:
-    """Open a file without a name, in memory if this interpreter can: conda's cannot."""
+    """Open an anonymous file, in memory if possible. Conda's Python has no ``memfd_create``."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("map-reduce-fork-server")
-    import tempfile  # late: most interpreters need none
+    # Imported lazily, because most interpreters have memfd_create.
+    import tempfile
 
     with tempfile.TemporaryFile(buffering=0) as file:
         return os.dup(file.fileno())
 
 
 class PrestartedInterpreter:
-    """The interpreter of a fork server. It imports what workers need, and then waits for its
-    options.
+    """A fork server process that imports the worker modules and then waits for its options.
 
-    Its options can be chosen later, but its environment and user cannot.
+    The options can be chosen after the process has started, but its environment and user cannot.
 
     Args:
-        origin: what :func:`inherited_state` returned before the environment was read. Another
-            thread can change either meanwhile.
+        origin: the result of :func:`inherited_state` from before ``environment`` was read. Another
+            thread can change both in the meantime.
 
     Raises:
         OSError: the interpreter cannot be started.
@@ -161,7 +166,7 @@ class PrestartedInterpreter:
         from map_reduce.system.processes.posix import start_in_session
 
         self.origin = origin
-        self.last_message = b""  # its last message that was read
+        self.last_message = b""  # the latest message received from the fork server
         self._started_with = environment, as_user
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as child_ends:
             self.errors = _open_unnamed_file()
@@ -184,11 +189,11 @@ class PrestartedInterpreter:
             self._undo = undo.pop_all()
 
     def matches(self, environment: Mapping[str, str], as_user: Mapping[str, Any]) -> bool:
-        """Whether an interpreter started now would be the same."""
+        """Return whether a new interpreter with these settings would be identical to this one."""
         return self._started_with == (environment, as_user) and self.origin == inherited_state()
 
     def end(self) -> None:
-        """Kill and reap the interpreter, unless that was done."""
+        """Kill and reap the interpreter. Calling this again has no effect."""
         if self.requests.fileno() < 0:
             return
         self.process.kill()
@@ -196,9 +201,9 @@ class PrestartedInterpreter:
         self.disown()
 
     def await_end(self) -> bool:
-        """Wait for the end, which has begun. Returns False if it takes too long."""
-        # Popen.wait with a time limit would poll, with ever longer pauses. The kernel closes a
-        # process's files when almost nothing else is left to do.
+        """Wait for an interpreter that is already exiting. Return False on timeout."""
+        # Popen.wait with a timeout would poll with increasing delays. Wait for the socket to close
+        # instead, which the kernel does at the very end of a process's exit.
         with contextlib.suppress(TimeoutError):
             for message in until_hangup(self.requests, END_WAIT_S):
                 self.last_message = message
@@ -206,5 +211,5 @@ class PrestartedInterpreter:
         return self.process.poll() is not None
 
     def disown(self) -> None:
-        """Close the files that this process holds for it."""
+        """Close this process's file descriptors for the interpreter, without killing it."""
         self._undo.close()

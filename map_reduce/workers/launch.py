@@ -1,6 +1,6 @@
-"""Defines the settings with which worker processes start.
+"""Defines the launch settings of worker processes.
 
-``interpreter.py`` starts the interpreters.
+``interpreter.py`` starts the processes.
 """
 
 from __future__ import annotations
@@ -14,25 +14,34 @@ from map_reduce.workers.user import WorkerUser
 
 
 class LaunchSettings(NamedTuple):
-    """The settings with which all worker processes of a pool start.
+    """The launch settings shared by all worker processes of a pool.
 
-    ``niceness`` lowers the workers' priority, so that the daemons on the machine stay responsive
-    while workers compute. On an idle machine it costs nothing.
+    Attributes:
+        node: the node's address, for error messages.
+        scratch: an existing folder for the workers' files.
+        niceness: lowers the workers' priority, so that the machine's daemons stay responsive while
+            workers compute. It costs nothing on an idle machine.
+        variables: environment variables to pass to user code even if they look like secrets.
+        user: the user to run workers as, or None for the node's user.
+        own_variables: extra environment variables that are set for the workers but not for the
+            node.
+        restore_scratch: recreates ``scratch`` if it was deleted.
     """
 
-    node: str  # its address, for messages
+    node: str
     hash_seed: int
-    scratch: Path  # an existing folder
+    scratch: Path
     niceness: int = 5
     limits: Limits = DEFAULT_LIMITS
-    variables: frozenset[str] = frozenset()  # that user code gets although they look like secrets
-    user: WorkerUser | None = None  # None: the node's user
-    own_variables: tuple[tuple[str, str], ...] = ()  # that the node itself does not have
-    restore_scratch: Callable[[], None] = lambda: None  # recreates ``scratch`` if it was deleted
+    variables: frozenset[str] = frozenset()
+    user: WorkerUser | None = None
+    own_variables: tuple[tuple[str, str], ...] = ()
+    restore_scratch: Callable[[], None] = lambda: None
 
     def environment(self) -> Mapping[str, str]:
-        """The environment of an interpreter that starts now."""
-        from map_reduce.workers.interpreter import worker_environment  # late: only nodes need it
+        """Return the environment for a new worker or fork server."""
+        # Imported lazily, because only nodes need it.
+        from map_reduce.workers.interpreter import worker_environment
 
         user_variables = {} if self.user is None else self.user.environment
         return worker_environment(
@@ -40,11 +49,11 @@ class LaunchSettings(NamedTuple):
         )
 
     def as_user(self) -> Mapping[str, Any]:
-        """The arguments of ``Popen`` that set the user."""
+        """Return the ``Popen`` keyword arguments that select the workers' user."""
         if self.user is None:
             return {}
         return {"user": self.user.uid, "group": self.user.gid, "extra_groups": []}
 
     def arguments(self) -> tuple[str, ...]:
-        """The command line of a worker process, which ``workers/child/worker.py`` reads."""
+        """Return a worker's command-line arguments, which ``workers/child/worker.py`` parses."""
         return self.node, str(self.niceness), *map(str, self.limits)

@@ -1,28 +1,28 @@
-"""Kills the largest worker process before the memory of its container runs out.
+"""Kills the largest worker process before its container runs out of memory.
 
-When a control group reaches its memory limit, the kernel ends one of its processes. In Kubernetes
-it ends all of them, and so the node too (``memory.oom.group``). The kernel gives no warning in
-time, so the fork server, which runs no user code and has no other threads, watches how much memory
-is left. (For workers with interpreters of their own, a thread of the node does.)
+When a cgroup reaches its memory limit, the kernel kills one of its processes. In Kubernetes it
+kills all of them, including the node (``memory.oom.group``). The kernel gives no timely warning, so
+the fork server polls the free memory. It runs no user code and has no other threads. For workers
+with their own interpreters, a thread in the node does the polling.
 
-On a busy machine a check can come so late that the memory is used up before it. So while memory is
-short, all workers run on one processor, and that is the guard's own: as long as the guard has to
-wait for it, no worker has it either, and while the guard checks, nobody fills memory. When memory
-counts as short depends on how late the last checks were::
+On a busy machine, a check can be delayed so long that memory runs out first. While memory is short,
+the guard therefore pins itself and all workers to a single processor. If other programs keep the
+guard from running, they also keep the workers from running, and no worker can allocate memory
+during a check. The threshold for "short" depends on how late the recent checks were::
 
-    left                                          the guard
-    ────────────────────────────────────────────  ──────────────────────────────────────────────────
-    enough for several late checks                only checks: the less is left, the sooner again
-    less (short)                                  shares its processor with all workers
-    hardly any, or not enough for the next check  ends the one that uses most; the others wait until
-                                                  its memory is free, and go on one by one
+    free memory                         action
+    ──────────────────────────────────  ────────────────────────────────────────────────────────────
+    enough for several late checks      keep polling, more often as free memory shrinks
+    less than that ("short")            pin the guard and all workers to one processor
+    almost none, or too little to last  kill the largest worker; pause the others until its memory
+    until the next check                is freed, and then resume them one at a time
 
-Processes that have no work at present end sooner, while a quarter of the memory is still left; the
-node starts them again when it needs them (``workers/pool/idle.py``).
+Idle workers are terminated earlier, while a quarter of the memory is still free. The node starts
+new workers when it needs them (``workers/pool/idle.py``).
 
-A limit of the kernel (RLIMIT_DATA) would not do. If other workers have taken the memory, a function
-would get a MemoryError for no fault of its own. Many functions catch all exceptions of a record,
-and the job's result would be wrong.
+A kernel limit (RLIMIT_DATA) would not work. If other workers used up the memory, an innocent
+function would get a MemoryError. Many functions catch all exceptions for each record, so the job
+would return a wrong result.
 """
 
 from __future__ import annotations
@@ -47,67 +47,68 @@ LOW_SHARE, LOW_BYTES_MAX = 8, 128 << 20
 ``LOW_BYTES_MAX``. While memory is short, each running worker needs this much room."""
 
 CRITICAL_SHARE = 2
-"""Memory is critical if the low amount, divided by this, is left."""
+"""Free memory is critical when it is below the low-memory threshold divided by this number."""
 
 REACTION_S = 0.01
-"""It takes this long until a check has an effect."""
+"""Assumed delay between a memory check and the effect of its action."""
 
 SHORT_S = 1.0
-"""Memory counts as short for so long at least."""
+"""Minimum time for which memory is treated as short after a shortage was detected."""
 
 FORGET_S = 5.0
-"""The delay of a check counts half after this time."""
+"""Half-life with which the guard forgets how late a check was."""
 
 IDLE_BYTES = 32 << 20
-"""What a worker uses before its first attempt. Most of it is shared with others."""
+"""Memory usage of a worker before its first attempt. Most of it is shared with other workers."""
 
 CHECK_S_MIN = 0.001
 CHECK_S_MAX = 0.5
 
 FREED_WITHIN_S = 1.0
-"""The others stay stopped for so long at most, until the memory of an ended worker is free."""
+"""Maximum time for which workers stay paused while a killed worker's memory is being freed."""
 
 
 class GuardedWorker(Protocol):
-    """A worker process that a :class:`OomGuard` can pause and end, with all that it has started."""
+    """A worker that an :class:`OomGuard` can pause or kill, together with its child processes."""
 
     @property
     def pid(self) -> int:
-        """The process id; 0 if it has none now."""
+        """The process id, or 0 if the process is not running."""
 
     @property
     def oom_kill(self) -> tuple[int, ...]:
-        """If it was ended because memory was running out: the MiB that it used, and the limit."""
+        """The worker's memory usage and the limit in MiB if the guard killed it, or else ``()``."""
 
     def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
-        """Kill it, and note these two."""
+        """Kill the worker, and record its memory usage and the limit in ``oom_kill``."""
 
     def signal(self, number: int) -> None:
-        """Send a signal, unless it has ended."""
+        """Send a signal to the worker's process group, unless the worker has exited."""
 
 
 class ProcessorPinning:
-    """Pins workers to the processor of their guard: while the guard runs, none of them does."""
+    """Pins workers to the guard's processor, so that no worker can run while the guard does."""
 
     def __init__(self) -> None:
         self._usual: set[int] = set()
-        self._before: dict[int, set[int]] = {}  # by thread
+        self._before: dict[int, set[int]] = {}  # thread id -> original CPU affinity
 
     def pin(self, workers: Collection[int], processes: Collection[int]) -> None:
-        """Pin this thread to one processor, and these workers with all that they have started or
-        will start."""
-        if not hasattr(os, "sched_setaffinity"):  # the guard then only reacts later
+        """Pin this thread, the workers, and their current and future children to one processor."""
+        # Without CPU affinity the guard still works, but it reacts more slowly.
+        if not hasattr(os, "sched_setaffinity"):
             return
         self._usual = os.sched_getaffinity(0)
         shared = {sorted(self._usual)[os.getpid() % len(self._usual)]}
         os.sched_setaffinity(0, shared)
         for thread in _list_threads(workers, processes):
-            with contextlib.suppress(OSError):  # it has just ended
+            # The thread may have just exited.
+            with contextlib.suppress(OSError):
                 self._before[thread] = os.sched_getaffinity(thread)
                 os.sched_setaffinity(thread, shared)
 
     def unpin(self, workers: Collection[int], processes: Collection[int]) -> None:
-        """Let all of them use the same processors as before."""
+        """Restore the original CPU affinity of this thread, the workers and their children."""
         if not self._usual:
             return
         os.sched_setaffinity(0, self._usual)
@@ -125,14 +126,14 @@ def _list_threads(workers: Collection[int], processes: Collection[int]) -> Itera
 
 
 class OomGuard:
-    """Keeps worker processes from using up the memory of their container.
+    """Prevents worker processes from exhausting their container's memory.
 
     Args:
         room: measures the free memory.
-        now_s: monotonic seconds.
-        find_largest: finds the process to end among some workers and all processes, and what it
-            uses.
-        processor: the one that workers share while memory is short.
+        now_s: a monotonic clock, in seconds.
+        find_largest: takes the pids of the workers and of all processes, and returns the worker to
+            kill with its memory usage.
+        processor: pins the workers to one processor while memory is short.
     """
 
     def __init__(
@@ -146,16 +147,17 @@ class OomGuard:
         self._now_s = now_s
         self._find_largest = find_largest or find_largest_worker
         self._checked_s = self._late_s = 0.0
-        self._left_bytes = 0  # at the last check
+        self._left_bytes = 0  # free memory at the previous check
         self._stopped: set[int] = set()
         self._stopped_until_s = self._short_until_s = 0.0
         self.is_short = False
         self.wait_s: float | None = 0.0 if room.look() else None
-        """How long to wait until the next check; None: there is no limit to watch."""
+        """Time to wait before the next check, or None if there is no memory limit to monitor."""
         self._processor = processor or ProcessorPinning()
 
     def check(self, workers: Collection[GuardedWorker]) -> None:
-        """Check how much memory is left, and act as the table in the module's docstring says."""
+        """Measure the free memory, and pin, pause or kill workers as the module docstring
+        describes."""
         by_pid = {worker.pid: worker for worker in workers if worker.pid and not worker.oom_kill}
         if self.wait_s is None or not by_pid or (room := self._room.look()) is None:
             self._left_bytes = 0
@@ -163,7 +165,8 @@ class OomGuard:
         left = room.left_bytes
         now_s = self._now_s()
         passed_s = now_s - self._checked_s
-        late_s = passed_s - self.wait_s if self._left_bytes else 0.0  # else this is the first check
+        # The first check has no predecessor, so it cannot be late.
+        late_s = passed_s - self.wait_s if self._left_bytes else 0.0
         self._late_s = max(late_s, self._late_s * 0.5 ** (passed_s / FORGET_S))
         filled_per_s = (self._left_bytes - left) / max(passed_s, CHECK_S_MIN)
         next_bytes = filled_per_s * (max(0.0, late_s) + REACTION_S)
@@ -178,7 +181,8 @@ class OomGuard:
             change(by_pid, self._room.processes())
         per_s = FEW_FILL_BYTES_PER_S if self.is_short else ALL_FILL_BYTES_PER_S
         self.wait_s = min(CHECK_S_MAX, max(CHECK_S_MIN, left / per_s))
-        is_awaited = any(worker.oom_kill for worker in workers)  # its memory will soon be free
+        # If a worker was just killed, keep the others paused until its memory is freed.
+        is_awaited = any(worker.oom_kill for worker in workers)
         if is_awaited and now_s < self._stopped_until_s:
             self._stop(by_pid)
             return
@@ -191,13 +195,16 @@ class OomGuard:
                 self._stopped_until_s = now_s + FREED_WITHIN_S
                 self._stop(by_pid)
                 return
-            self.wait_s = CHECK_S_MAX  # others have filled the memory
+            # The workers are not what filled the memory, so killing one would not help.
+            self.wait_s = CHECK_S_MAX
         self._continue(by_pid)
 
     def _continue(self, by_pid: Mapping[int, GuardedWorker]) -> None:
-        """Let stopped workers go on; while memory is short, one after each check. If all go on at
-        once, Linux lets each of them catch up before the guard has its turn: 20 workers have
-        delayed the next check by 0.6 s."""
+        """Resume paused workers. While memory is short, resume only one per check.
+
+        If all of them resume together, Linux lets each one catch up before it schedules the guard
+        again. With 20 workers, this delayed the next check by 0.6 s.
+        """
         self._stopped &= by_pid.keys()
         for pid in sorted(self._stopped)[: 1 if self.is_short else None]:
             by_pid[pid].signal(signal.SIGCONT)
@@ -206,17 +213,17 @@ class OomGuard:
             self.wait_s = min(self.wait_s or 0.0, REACTION_S)
 
     def _stop(self, by_pid: Mapping[int, GuardedWorker]) -> None:
-        """Stop these workers, also those that have just been started."""
+        """Pause all given workers, including any that have started since the last check."""
         for pid in by_pid.keys() - self._stopped:
             by_pid[pid].signal(signal.SIGSTOP)
         self._stopped |= by_pid.keys()
 
 
 class LargestWorker(NamedTuple):
-    """The worker that uses the most memory, counting that of its child processes.
+    """The worker with the highest memory usage, including the usage of its child processes.
 
-    ``filled_bytes``: what all workers use beyond idle ones. All are 0 if a worker of another node
-    in the same container uses more.
+    ``filled_bytes`` is the total usage of all workers beyond their idle size. All fields are 0 if
+    another node's worker in the same container uses more memory.
     """
 
     pid: int = 0
@@ -227,11 +234,11 @@ class LargestWorker(NamedTuple):
 def find_largest_worker(
     workers: Collection[int], processes: Collection[int], idle_bytes: int = IDLE_BYTES
 ) -> LargestWorker:
-    """Find the worker that uses most memory, by asking the kernel about all ``processes`` of the
-    container."""
+    """Find the worker that uses the most memory. ``processes`` are all pids in the container."""
     used: Counter[int] = Counter()
     for pid in {*workers, *processes}:
-        with contextlib.suppress(OSError):  # it has just ended
+        # The process may have just exited.
+        with contextlib.suppress(OSError):
             used[os.getpgid(pid)] += read_process_memory(pid)
     for pid, used_bytes in used.most_common():
         if pid in workers:

@@ -1,4 +1,4 @@
-"""The decorator :func:`per_worker`. ``values.py`` makes and keeps the values."""
+"""Defines the :func:`per_worker` decorator. ``values.py`` creates and caches the values."""
 
 from __future__ import annotations
 
@@ -17,15 +17,22 @@ TIMEOUT_S_MAX = 7 * 86400.0
 
 
 class PerWorker:
-    """A decorated function. Its value is kept elsewhere, so no pickle or fingerprint has it."""
+    """A function decorated with :func:`per_worker`.
+
+    The value is stored in ``values.py``, so that it never becomes part of a pickle or fingerprint.
+    """
 
     __wrapped__: Callable[[], Any]
 
     is_used = False
-    """Whether this process has decorated a function. ``import *`` alone loads this module too."""
+    """Whether the decorator has been applied in this process.
+
+    It is not enough to check that this module is loaded, because ``import *`` also loads it.
+    """
 
     def __init__(self, function: Callable[[], Any], timeout_s: float) -> None:
-        self.__qualname__ = type(function).__name__  # for a callable without a name
+        # This name is the fallback for callables that have no __qualname__.
+        self.__qualname__ = type(function).__name__
         functools.update_wrapper(self, function, updated=())
         self.timeout_s = timeout_s
 
@@ -33,7 +40,8 @@ class PerWorker:
         return values.get(self)
 
     def __reduce__(self) -> str:
-        return self.__qualname__  # like a function, so a module and its importers share one
+        # Pickle by name, like a function, so that a module and its importers share one value.
+        return self.__qualname__
 
     def __repr__(self) -> str:
         return f"<per_worker function {self.__qualname__}>"
@@ -63,7 +71,7 @@ def per_worker(function: Callable[[], T], /, *, timeout_s: float = ...) -> Calla
 @overload
 def per_worker(*, timeout_s: float = ...) -> _Decorator: ...
 def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
-    """Decorate a function so that each worker calls it once, on first use, and keeps its value.
+    """Decorate a function so that each worker calls it once, on first use, and caches the result.
 
     See ``docs/guides/run-a-model.md``.
 
@@ -74,16 +82,16 @@ def per_worker(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
     True
 
     A generator function yields the value, and can clean up after the ``yield``. For an
-    ``async def`` function, await the value, as in ``await client()``. If the function fails, the
-    job fails with a FunctionError.
+    ``async def`` function, await the value, as in ``await client()``. If the function raises an
+    exception, the job fails with a FunctionError.
 
     Args:
-        function: a function without arguments.
-        timeout_s: the maximum number of seconds that the function can take in a worker. This time
-            does not count towards any record's timeout.
+        function: a function that takes no arguments.
+        timeout_s: the time limit for the function in a worker, in seconds. This time does not count
+            towards any record's timeout.
 
     Raises:
-        FunctionError: ``function`` is not callable, or needs arguments.
+        FunctionError: ``function`` is not callable, or requires arguments.
         ConfigError: ``timeout_s`` is out of range.
     """
     if type(timeout_s) not in (int, float) or not 0 < timeout_s <= TIMEOUT_S_MAX:

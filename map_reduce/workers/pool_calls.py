@@ -1,10 +1,11 @@
-"""Makes the calls of a ``Pool`` in a worker, which serves all functions of that pool.
+"""Runs the calls of a ``Pool`` in a worker. The same worker serves all of the pool's functions.
 
-The worker loads the code bundle of a function at its first call
-(``client/executors/pool_pickling.py``). That only adds the globals and modules that are missing, so
-the work of the initializer and of earlier calls stays. *Later* globals, to which the script has
-assigned after it made the pool, belong to their bundle. They are in ``__main__`` only during its
-calls.
+The worker loads a function's code bundle on its first call
+(``client/executors/pool_pickling.py``). Loading only adds missing globals and modules, so the
+effects of the initializer and of earlier calls are preserved.
+
+*Later* globals are those that the script assigned after it created the pool. They belong to their
+bundle, and are present in ``__main__`` only during that bundle's calls.
 """
 
 from __future__ import annotations
@@ -30,20 +31,26 @@ BUNDLES_MAX = 32
 _LENGTH_BYTES = 4
 
 BufferFiles = tuple[()] | tuple[str, dict[int, str]]
-"""The names of the shared files with a bundle's buffers, if it has any: the file in which the small
-buffers are packed, and the file of each large buffer by its number."""
+"""Names of the shared files that hold a bundle's buffers, or ``()`` if it has no buffers.
+
+The first element names the file with all small buffers. The second maps the index of each large
+buffer to its file.
+"""
 
 
 def append_note(
     bundle: bytes, later: list[str], secrets: Secrets, modules: bytes, files: BufferFiles
 ) -> bytes:
-    """Add what a worker must know before it loads a bundle. Unpickling never gets that far."""
+    """Append a trailer with the metadata that a worker needs before it loads the bundle.
+
+    Unpickling the bundle stops before the trailer.
+    """
     note = pickle.dumps((later, secrets, modules, *files))
     return b"".join((bundle, note, len(note).to_bytes(_LENGTH_BYTES, "little")))
 
 
 class PoolCalls(PreparedCalls):
-    """The function of a pool's loop."""
+    """The callable that a ``Pool`` maps over its calls. It loads each call's bundle and runs it."""
 
     def __init__(self, preparation: Preparation, modules: list[str]) -> None:
         super().__init__(_run_call, preparation)
@@ -51,10 +58,12 @@ class PoolCalls(PreparedCalls):
 
     def __call__(self, call: PackedCall) -> CallOutcome:
         PROCESS.earlier_modules = self._modules
-        try:  # before the initializer, since imports could undo its work
+        # Load the bundle before the initializer runs, because imports could undo its effects.
+        try:
             bundle = _load_bundle(next(iter(running_task().shared_files)))
-        except FunctionError as error:  # the other functions of the pool can still run
-            # Failing the attempt moves it to another node. The last node reports the error.
+        except FunctionError as error:
+            # Fail only this call, so that the pool's other functions can still run. If another node
+            # might succeed, fail the attempt instead, which moves it there.
             if running_task().has_fallback_node and classify_library_error(error).is_local:
                 raise ImportError(str(error)) from None
             return pickle.dumps(error), with_node_name(str(error))
@@ -62,7 +71,7 @@ class PoolCalls(PreparedCalls):
 
 
 class _AddedBundle:
-    """The loaded bundle of the shared file with this name. Raises FunctionError."""
+    """A code bundle loaded from the shared file ``name``. Raises FunctionError if loading fails."""
 
     def __init__(self, name: str) -> None:
         data = buffers.map_file(running_task().shared_files[name])
@@ -95,7 +104,8 @@ class _AddedBundle:
 
 
 def _map_buffers(small: str, large: dict[int, str]) -> list[memoryview]:
-    """Map the files anew for each bundle, so that no bundle sees the writes of another."""
+    """Memory-map a bundle's buffers. Each bundle gets new mappings, so that its writes stay
+    private."""
     paths = running_task().shared_files
     packed = buffers.map_packed(paths[small])
     assert packed is not None

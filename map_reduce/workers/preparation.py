@@ -1,4 +1,4 @@
-"""Prepares the processes of an executor for its calls, and counts the calls of each."""
+"""Initializes an executor's worker processes, and counts the calls that each of them runs."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from map_reduce.workers.per_worker import TIMEOUT_S_MAX, PerWorker
 
 
 class Preparation(NamedTuple):
-    """What an executor asks of each of its processes.
+    """An executor's settings for each of its worker processes.
 
     Attributes:
-        calls_max: the number of calls after which the process is replaced. Each batch must have one
-            call.
-        threads: the limit for numeric libraries.
+        calls_max: the number of calls after which a worker is replaced. Requires batches of a
+            single call.
+        threads: the thread limit for numeric libraries.
     """
 
     initializer: Callable[[], object] | None = None
@@ -32,8 +32,10 @@ class Preparation(NamedTuple):
 
 
 class PreparedCalls:
-    """Makes calls in a prepared process. If the initializer fails, the outcome of each is a
-    ``BrokenProcessPool``."""
+    """Runs an executor's calls in a worker, and initializes the worker before the first call.
+
+    If the initializer fails, every call returns a ``BrokenProcessPool`` exception.
+    """
 
     def __init__(self, run_call: Callable[[Any], Any], preparation: Preparation) -> None:
         self._run_call = run_call
@@ -42,7 +44,8 @@ class PreparedCalls:
         self._calls = 0
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Defer the script's imports in this worker, so that the initializer can patch first."""
+        """Defer the script's imports in this worker, so that the initializer can apply patches
+        first."""
         vars(self).update(state)
         PROCESS.defers_imports = True
 
@@ -51,7 +54,8 @@ class PreparedCalls:
             if self._preparation.threads is not None:
                 _limit_threads(self._preparation.threads)
             if self._preparation.initializer is not None:
-                # Its time counts for no call, and the node keeps a process that it has set up.
+                # Running the initializer as a per_worker function excludes its time from the call's
+                # timeout, and makes the node keep the initialized worker.
                 self._error = PerWorker(self._initialize, TIMEOUT_S_MAX)()
         script_imports.import_deferred()
         self._calls += 1
@@ -74,7 +78,7 @@ class PreparedCalls:
 
 
 def _limit_threads(threads: int) -> None:
-    """Limit the libraries that are loaded already, and those that will be."""
+    """Limit the threads of numeric libraries, whether they are already loaded or imported later."""
     is_change = any(os.environ.get(name) != str(threads) for name in THREAD_VARIABLES)
     os.environ.update(dict.fromkeys((*THREAD_VARIABLES, "NUMBA_NUM_THREADS"), str(threads)))
     try:

@@ -1,4 +1,4 @@
-"""Defines the interface of a worker process, whether it is a fork or a new interpreter."""
+"""Defines the common interface of forked workers and workers with their own interpreter."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _READ_BYTES = 1 << 16
 
 
 def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
-    """Yield what still comes, until the other end is closed. The socket must not block.
+    """Yield data from a non-blocking socket until the peer closes it.
 
-    Polling for the hangup alone would not do: under gevent, ``poll`` does not report it.
+    Polling only for POLLHUP would not work, because gevent's ``poll`` does not report that event.
 
     Raises:
-        TimeoutError: the other end is still open after this time.
+        TimeoutError: the peer has not closed the socket after ``within_s`` seconds.
     """
     deadline_s = time.monotonic() + within_s
     was_reset = False
@@ -32,7 +32,8 @@ def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
         except ConnectionError:
             if was_reset:
                 return
-            was_reset = True  # on Linux, its last messages follow a reset
+            # On Linux, the peer's last messages can still be read after a connection reset.
+            was_reset = True
             continue
         if not data:
             return
@@ -41,32 +42,35 @@ def until_hangup(sock: socket.socket, within_s: float) -> Iterator[bytes]:
 
 
 class SpawnedProcess(Protocol):
-    """A worker process as seen by its parent: it ends or is killed, and is reaped."""
+    """The node's interface for waiting for, killing and reaping a worker process."""
 
     @property
     def oom_kill(self) -> tuple[int, ...]:
-        """If it was ended because memory was running out: the MiB that it used, and the limit."""
+        """The worker's memory usage and the limit in MiB if the OOM guard killed it, or else
+        ``()``."""
 
     @property
     def pid(self) -> int:
-        """The process id; 0 if it has none yet."""
+        """The process id, or 0 if the process has not started yet."""
 
     @property
     def awaits_packages(self) -> bool:
-        """Whether it will be ready only when packages are imported."""
+        """Whether the worker's start is waiting for packages to be preloaded."""
 
     def note_ready(self) -> None:
-        """Note that the process has reported that it is ready."""
+        """Record that the worker has sent ``Ready``."""
 
     def has_ended(self, within_s: float) -> bool:
-        """Whether the process ends by itself within this time."""
+        """Wait up to ``within_s`` seconds, and return whether the process has exited."""
 
     def kill(self) -> None:
-        """Kill the process and its group, unless that was done."""
+        """Kill the process and its process group. Calling this again has no effect."""
 
     def reap(self, within_s: float) -> int | None:
-        """The exit status of a killed process, as in ``Popen.returncode``. None if unknown: the
-        kernel cannot end it now, or the fork server that knew it is gone."""
+        """Wait for a killed process, and return its exit status as in ``Popen.returncode``.
+
+        Returns None if the process is stuck in the kernel, or if its fork server has exited.
+        """
 
     def close(self) -> None:
-        """Close the files that are held here for the process."""
+        """Close the node's file descriptors for the process."""

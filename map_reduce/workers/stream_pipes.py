@@ -1,8 +1,8 @@
-"""Puts pipes in front of the output files of a job that opens ``/dev/stdout`` or ``/dev/stderr``.
+"""Routes a worker's output through pipes if its job opens ``/dev/stdout`` or ``/dev/stderr``.
 
-On Linux, opening such a path opens the file behind the stream a second time, which empties it or
-overwrites its contents. A pipe can be opened any number of times. Other jobs keep their files
-(``capture.py``), because the last words of a crashing library can be lost in a pipe.
+On Linux, opening one of these paths reopens the file behind the stream, which truncates or
+overwrites it. A pipe can safely be opened any number of times. All other jobs write directly to
+files (``capture.py``), because the final output of a crashing library can be lost in a pipe.
 """
 
 from __future__ import annotations
@@ -21,14 +21,18 @@ CHUNK_BYTES = 1 << 20
 
 
 def are_needed(functions: bytes | Path) -> bool:
-    """Whether the pickled functions of a job, or the file with them, name a stream by its path."""
+    """Return whether a job's pickled functions mention a path such as ``/dev/stdout``.
+
+    ``functions`` is either the pickle or a file that contains it.
+    """
     if not IS_LINUX:
         return False
     if not isinstance(functions, Path):
         return any(path.encode() in functions for path in STREAM_PATHS)
     overlap = max(map(len, STREAM_PATHS))
     data = b""
-    with contextlib.suppress(OSError), functions.open("rb") as file:  # loading reports the error
+    # If the file is unreadable, the error is reported later, when the functions are loaded.
+    with contextlib.suppress(OSError), functions.open("rb") as file:
         end = buffers.find_buffers_in_file(file) or sys.maxsize
         while chunk := file.read(min(CHUNK_BYTES, end - file.tell())):
             if are_needed(data := data[-overlap:] + chunk):
@@ -37,7 +41,8 @@ def are_needed(functions: bytes | Path) -> bool:
 
 
 class StreamPipes:
-    """Replaces the descriptors 1 and 2 by pipes, and copies from them to the two files."""
+    """Redirects file descriptors 1 and 2 to pipes, and copies the pipes' data to the output
+    files."""
 
     def __init__(self, stdout: int, stderr: int) -> None:
         self._lock = _thread.RLock()  # type: ignore[attr-defined,unused-ignore]
@@ -52,14 +57,16 @@ class StreamPipes:
         _thread.start_new_thread(self._keep_draining, ())
 
     def drain(self) -> None:
-        """Copy everything that was written so far. A forked child leaves that to its parent."""
+        """Copy pending data from the pipes to the files. Does nothing in a forked child."""
         if os.getpid() != self._pid:
             return
         with self._lock:
             for pipe, file in [*self._files.items()]:
-                with contextlib.suppress(OSError):  # the pipe is empty, or the disk is full
+                # OSError means that the pipe is empty or the disk is full.
+                with contextlib.suppress(OSError):
                     data = os.read(pipe, CHUNK_BYTES)
-                    if not data:  # user code has closed the stream
+                    if not data:
+                        # User code has closed the stream.
                         del self._files[pipe]
                     while data:
                         data = data[os.write(file, data) :]
@@ -70,5 +77,6 @@ class StreamPipes:
             for pipe in pipes:
                 poller.register(pipe, select.POLLIN)
             if any(event & select.POLLNVAL for _, event in poller.poll()):
-                return  # user code has closed all descriptors
+                # User code has closed the pipes, for example by closing all file descriptors.
+                return
             self.drain()

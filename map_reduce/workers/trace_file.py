@@ -1,11 +1,11 @@
-"""Records which input record a traced attempt is at, so that its crash can be explained.
+"""Logs the current input record of a traced attempt, so that a crash can be attributed to it.
 
-The trace is a small file in shared memory pages. It outlives the process, however that ends, and
-needs no system call for each record. Its two halves are written in turn, and one byte says which
-of them is complete. So if the process dies while it writes, the previous text is still there.
+The trace is a small memory-mapped file. It survives any kind of process exit, and needs no system
+call per record. The file is double-buffered: its two halves are written alternately, and the first
+byte identifies the complete half. If the process dies during a write, the previous entry survives.
 
-    byte 0: 0 nothing yet, 1 first half, 2 second half
-    halves: length (2 bytes, big-endian), UTF-8 text
+    byte 0: 0 = empty, 1 = first half, 2 = second half
+    each half: length (2 bytes, big-endian), UTF-8 text
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _SEPARATOR = "\0"
 class TraceEntry(NamedTuple):
     """A record or key that a worker has started to process."""
 
-    phase: str  # "map", or "reduce" for a key
+    phase: str  # "map" for a record, "reduce" for a key
     position: int
-    begun_s: float  # by ``awake_s``
+    begun_s: float  # start time on the awake_s clock
     where: str  # for example "line 17 of /data/a.txt"
-    record: str  # its shortened repr; "" if there is none (yet)
+    record: str  # the record's truncated repr, or "" if it is not available
 
     def text(self) -> str:
         where = self.where[:_WHERE_CHARACTERS_MAX].replace(_SEPARATOR, " ")
@@ -40,7 +40,7 @@ class TraceEntry(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> TraceEntry | None:
-        """Parse the result of :meth:`text`. Returns None for any other text."""
+        """Parse a string produced by :meth:`text`. Return None if the string is malformed."""
         parts = text.split(_SEPARATOR, 4)
         try:
             phase, position, begun_s, where, record = parts
@@ -50,7 +50,7 @@ class TraceEntry(NamedTuple):
 
 
 class TraceWriter:
-    """Writes the trace file, in the worker process."""
+    """Writes the trace file from inside the worker process."""
 
     def __init__(self, path: Path) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -62,7 +62,7 @@ class TraceWriter:
         self._half = 1
 
     def write(self, text: str) -> None:
-        """Write ``text``, cut if it is too long."""
+        """Replace the current entry with ``text``, truncating it if necessary."""
         data = text.encode("utf-8", "replace")[:_TEXT_BYTES_MAX]
         start = 1 + self._half * _HALF_BYTES
         self._pages[start : start + 2] = len(data).to_bytes(2, "big")
@@ -75,12 +75,13 @@ class TraceWriter:
 
 
 def read_trace(path: Path) -> str:
-    """The last complete text in the file; "" if there is no text or no file."""
+    """Return the last complete entry of a trace file, or "" if the file is empty or missing."""
     try:
-        # User code may have replaced the file, for example by a link or a pipe.
+        # User code may have replaced the file, for example with a symlink or a FIFO.
         descriptor = processes.open_untrusted(path)
     except OSError:
-        return ""  # the attempt died before it created the file, or was not traced
+        # The attempt was not traced, or it died before creating the file.
+        return ""
     try:
         pages = os.read(descriptor, _FILE_BYTES + 1)
     except OSError:

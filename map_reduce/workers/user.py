@@ -1,14 +1,14 @@
-"""Runs worker processes as another user than their node.
+"""Runs worker processes as a different user from their node.
 
-A node that runs as root, as in many containers, can run its workers as a user who owns nothing.
-Then user code cannot read the node's keys, token and memory, and can only end worker processes.
-Node and workers share files:
+A node that runs as root, as is common in containers, can run its workers as an unprivileged user.
+User code then cannot read the node's keys, token or memory, and can kill only worker processes.
+The node and its workers exchange files as follows:
 
-    the node's folders   open to the group of that user for reading: input blocks, fetched files
-    a process's folder   belongs to that user, whose attempts write outputs and traces there
-    an output            is first moved away, and accepted only if it is a plain file
+    node's folders    readable by the user's group: input blocks and fetched files
+    worker's folder   owned by the user; attempts write their outputs and traces there
+    output file       moved out of the worker's folder, then accepted only if it is a regular file
 
-The group should contain only this user: other members could also read blocks.
+The group should contain only this user, because any other member could also read the blocks.
 """
 
 from __future__ import annotations
@@ -32,15 +32,16 @@ class WorkerUser(NamedTuple):
 
     @classmethod
     def named(cls, name: str) -> WorkerUser | None:
-        """Find a user by name. Returns None for "": workers then run as the node's user.
+        """Look up a user by name. Return None for "", which means that workers use the node's user.
 
         Raises:
-            ConfigError: there is no such user, or this process cannot switch users.
+            ConfigError: the user does not exist, or this process cannot switch users.
         """
         if not name:
             return None
         refuse_on_windows("worker_user (MR_WORKER_USER)")
-        import pwd  # late: few nodes have such a user
+        # Imported lazily, because few nodes have a worker user.
+        import pwd
 
         from map_reduce.errors import ConfigError
 
@@ -62,8 +63,11 @@ class WorkerUser(NamedTuple):
         return {"USER": self.name, "LOGNAME": self.name, "HOME": self.home}
 
     def share(self, through: Iterable[Path], readable: Iterable[Path]) -> None:
-        """Let this user pass through some folders without listing them, and read others: the
-        folders themselves and everything that is created there later.
+        """Grant this user access to the node's folders.
+
+        Args:
+            through: folders that the user can traverse but not list.
+            readable: folders that the user can read, along with everything created in them later.
 
         Raises:
             ConfigError: this process's umask would make new files unreadable.
@@ -84,14 +88,16 @@ class WorkerUser(NamedTuple):
             folder.chmod(0o2750)
 
     def give(self, folder: Path) -> None:
-        """Give the folder of a process, or a file in it, to this user."""
+        """Make this user the owner of a worker's folder, or of a file in it."""
         os.chown(folder, self.uid, self.gid)
 
     def take_back(self, path: Path) -> None:
-        """Make an attempt's output the node's file, after it was moved out of the process's reach.
+        """Transfer ownership of an attempt's output to the node.
+
+        The file must already have been moved out of the worker's folder.
 
         Raises:
-            OSError: it is not a plain file of this user, which suggests an attack.
+            OSError: the path is not a regular file owned by this user, which suggests an attack.
         """
         status = os.lstat(path)
         if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or status.st_uid != self.uid:

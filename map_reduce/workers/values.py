@@ -1,9 +1,12 @@
-"""Makes, keeps and cleans up this process's values of ``per_worker`` functions.
+"""Creates, caches and cleans up the values of ``per_worker`` functions in this process.
 
-A worker process tells its node when a set-up begins, ends or fails. The node stops the clock of the
-attempt meanwhile, and ends the attempt after a failure. So no record is blamed, and nothing that
-user code does with the exception can hide it. In a script, a failure is only an exception, and the
-next call tries again. A job that runs in the script has values of its own, like a worker.
+A *set-up* is the call that creates a value. A worker notifies its node when a set-up starts,
+finishes or fails. The node suspends the attempt's timeout during the set-up, and aborts the attempt
+if the set-up fails. As a result, the failure is never attributed to a record, and user code cannot
+hide it by catching the exception.
+
+In a script, a failure is just an exception, and the next call retries the set-up. A job that runs
+inside the script has its own values, as it would in a worker.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 class Maker(Protocol):
-    """A decorated function."""
+    """A function decorated with ``per_worker``."""
 
     __qualname__: str
     __wrapped__: Callable[[], Any]
@@ -59,7 +62,7 @@ class Maker(Protocol):
 
 
 class _Value:
-    """The value of one function, from the beginning of its set-up."""
+    """The state of one ``per_worker`` value, from the start of its set-up to its clean-up."""
 
     def __init__(self, maker: Maker, loop: asyncio.AbstractEventLoop | None) -> None:
         self.maker = maker
@@ -69,12 +72,14 @@ class _Value:
         self._store = _stores.get()
         self.failure: SetUpFailed | None = None
         self.task: asyncio.Task[None] | None = None
-        self.future: Future[Any] = Future()  # its result is _NONE if there is no value
-        self.future.set_running_or_notify_cancel()  # so that no awaiter can cancel it
+        # The future's result is _NONE if the set-up failed or was interrupted.
+        self.future: Future[Any] = Future()
+        # Mark the future as running, so that an awaiting task cannot cancel it.
+        self.future.set_running_or_notify_cancel()
         self._cause: BaseException | None = None
 
     def result(self) -> Any:
-        """Wait for the set-up. Returns _NONE if it was interrupted."""
+        """Wait for the set-up and return its value, or _NONE if the set-up was interrupted."""
         result = self.future.result()
         if self.failure is not None:
             PROCESS.tell_node(self.failure)
@@ -85,7 +90,10 @@ class _Value:
 
     @contextmanager
     def setting_up(self, get_stack: Callable[[], traceback.StackSummary]) -> Iterator[None]:
-        """Supervise the block, which calls :meth:`keep`. Its errors come from :meth:`result`."""
+        """Report the enclosed set-up to the node, and watch its timeout.
+
+        The block must call :meth:`keep`. Its errors are stored, and raised later by :meth:`result`.
+        """
         PROCESS.holds_values = True
         PROCESS.tell_node(SetUpBegan(self.number, self.name, self.maker.timeout_s))
         timer = threading.Timer(self.maker.timeout_s, self._report_timeout, (get_stack,))
@@ -122,7 +130,8 @@ class _Value:
 
     @contextmanager
     def cleaning_up(self) -> Iterator[None]:
-        """Log an error of the block: the job is over, and other values still need their turn."""
+        """Log clean-up errors instead of raising them, so that the other values are cleaned up
+        too."""
         try:
             yield
         except Exception as error:  # noqa: BLE001  user code can raise anything
@@ -140,11 +149,12 @@ class _Value:
 
 
 class _Store:
-    """The values of a process, or of a job in the script."""
+    """The ``per_worker`` values of a process, or of a job that runs inside the script."""
 
     def __init__(self) -> None:
         self.values: dict[tuple[Maker, asyncio.AbstractEventLoop | None], _Value] = {}
-        self.clean_ups: dict[_Value, Callable[[], None]] = {}  # as the set-ups have ended
+        # Clean-up functions, in the order in which their set-ups finished.
+        self.clean_ups: dict[_Value, Callable[[], None]] = {}
 
     def clean_up(self) -> None:
         while self.clean_ups:
@@ -154,15 +164,17 @@ class _Store:
 _NONE = object()
 _numbers = itertools.count()
 _stores = JobLocal(_Store, _Store.clean_up)
-_inherited: list[object] = []  # in a fork: kept, or the garbage collector would clean them up
+# A forked child holds on to its parent's values, so that the garbage collector does not run their
+# clean-up code.
+_inherited: list[object] = []
 _being_made: ContextVar[tuple[_Value, ...]] = ContextVar("set-ups under way", default=())
 
 
 def get(maker: Maker) -> Any:
-    """Return the function's value, or a coroutine for it if the function is async.
+    """Return a ``per_worker`` function's value, or a coroutine for it if the function is async.
 
     Raises:
-        FunctionError: its set-up has failed.
+        FunctionError: the set-up failed.
     """
     value = _stores.get().values.get((maker, None))
     if value is None and _is_async(maker.__wrapped__):
@@ -178,7 +190,7 @@ def get(maker: Maker) -> Any:
 
 
 def clean_up() -> None:
-    """Run what follows the ``yield`` of each generator, for the newest value first."""
+    """Run the code after the ``yield`` of each ``per_worker`` generator, newest value first."""
     _stores.get().clean_up()
 
 
@@ -190,11 +202,13 @@ def _is_async(function: Callable[[], Any]) -> bool:
 
 
 def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value, bool]:
-    """Return the function's entry, and whether the caller has to set it up."""
+    """Return the function's ``_Value``, and whether it is new, so that the caller must set it
+    up."""
     values = _stores.get().values
     if (value := values.get((maker, loop))) is None:
         new = _Value(maker, loop)
-        if (value := values.setdefault((maker, loop), new)) is new:  # atomic
+        # setdefault is atomic, so exactly one thread wins a race to create the value.
+        if (value := values.setdefault((maker, loop), new)) is new:
             return value, True
     if value in _being_made.get() and not value.future.done():
         raise FunctionError(f"{value.name} depends on its own value")
@@ -211,7 +225,8 @@ def _set_up(value: _Value) -> None:
 
 
 def _own_random_numbers(name: str) -> AbstractContextManager[list[Any]]:
-    seeding = sys.modules.get("map_reduce.execution.seeding")  # only jobs with a seed load it
+    # Only jobs with a seed import this module.
+    seeding = sys.modules.get("map_reduce.execution.seeding")
     return nullcontext([]) if seeding is None else seeding.seeded_set_up(name)
 
 
@@ -237,10 +252,10 @@ async def _get_async(maker: Maker) -> Any:
 
 
 async def _hold(value: _Value) -> None:
-    """Set a value up, and clean up when this task is cancelled.
+    """Set up an async value, then wait, and clean it up when this task is cancelled.
 
-    With a task of its own, the set-up outlives an awaiter that is cancelled, and both halves of a
-    generator run in one task, as some clients demand.
+    A dedicated task lets the set-up survive the cancellation of a caller. It also runs both halves
+    of a generator in the same task, which some client libraries require.
     """
     import asyncio
 
@@ -253,7 +268,8 @@ async def _hold(value: _Value) -> None:
             with _own_random_numbers(value.name) as results:
                 results.append(_yielded(await anext(made, _NONE)) if yields else await made)
             value.keep(results[0], partial(_cancel, value, ended) if yields else None)
-        except asyncio.CancelledError as error:  # otherwise its awaiters would try for ever
+        except asyncio.CancelledError as error:
+            # Treat cancellation as a failure. Otherwise the callers would retry forever.
             raise RuntimeError("it was cancelled") from error
     if value.failure is not None:
         return
@@ -268,7 +284,7 @@ async def _hold(value: _Value) -> None:
 
 
 def _cancel(value: _Value, ended: threading.Event) -> None:
-    """Let an async generator clean up on its loop, and wait for that."""
+    """Cancel the task that holds an async generator, and wait for the generator to clean up."""
     import asyncio
 
     loop = value.loop
@@ -277,7 +293,8 @@ def _cancel(value: _Value, ended: threading.Event) -> None:
     assert task is not None
     own_loop = asyncio._get_running_loop()
     if loop.is_closed() or loop is own_loop or (own_loop and not loop.is_running()):
-        return  # this thread cannot let it go on
+        # This thread can neither run the loop nor wait for it.
+        return
     loop.call_soon_threadsafe(task.cancel)
     if loop.is_running():
         ended.wait(CLEAN_UP_S_MAX)
@@ -287,7 +304,7 @@ def _cancel(value: _Value, ended: threading.Event) -> None:
 
 
 def _awaited_stack(awaitable: Any) -> traceback.StackSummary:
-    """The frames of a coroutine or an async generator, and of what it waits for."""
+    """Return the stack of a coroutine or async generator, following its chain of awaits."""
     frames = []
     while frame := getattr(awaitable, "cr_frame", None) or getattr(awaitable, "ag_frame", None):
         frames.append((frame, frame.f_lineno))
@@ -315,7 +332,7 @@ def _describe(what: str, error: BaseException) -> str:
 
 
 def _leave_to_parent() -> None:
-    """In a fork: make values anew, since two processes cannot share a connection."""
+    """Drop inherited values in a forked child, because two processes cannot share a connection."""
     store = _stores.get()
     _inherited.append((dict(store.values), dict(store.clean_ups)))
     store.values.clear()

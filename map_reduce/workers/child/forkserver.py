@@ -1,12 +1,14 @@
-"""Runs the fork server: a process that imports what a worker needs, and forks workers on request.
+"""The fork server, a process that imports the worker modules once and forks workers on request.
 
-``workers/pool/forkserver_client.py`` explains the purpose and draws the messages. The fork server
-has one thread and runs no user code. Otherwise its forks would inherit locks that are never
-released, and other leftovers. So it counts its threads before each fork, and ends if it has more
-than one.
+``workers/pool/forkserver_client.py`` explains the design and has a diagram of the messages.
 
-An ended worker stays a zombie until its group is killed and it is reaped, in one step. So its
-number cannot belong to another process while it is used.
+Invariants:
+
+- The fork server has a single thread and runs no user code. Otherwise its forks would inherit stale
+  state, such as locks that are never released. It counts its threads before each fork, and exits if
+  it finds one that is not fork-safe.
+- A worker that has exited stays a zombie until the fork server kills its process group and reaps
+  it, in one step. Its pid therefore cannot be reused while the fork server might still signal it.
 """
 
 from __future__ import annotations
@@ -52,32 +54,36 @@ from map_reduce.workers.forkserver_protocol import (
 from map_reduce.workers.oom_guard import OomGuard, find_largest_worker
 
 SMALL_SCRIPT_FORKS = 2
-"""A script with one small job needs one worker, and another one is started ahead."""
+"""Number of forks that a script with one small job needs: one worker and one spare."""
 
 FORK_PAUSE_S = 0.5
-"""While memory is short, workers are started at this interval: one after another, but all before
-their pool gives them up."""
+"""Minimum interval between forks while memory is short.
+
+Workers then start one at a time, but still before the pool's start timeout expires.
+"""
 
 
 def _send(handle: socket.socket, kind: bytes, *numbers: int) -> None:
-    with contextlib.suppress(OSError):  # the slot no longer listens
+    # The slot may have closed its end of the handle.
+    with contextlib.suppress(OSError):
         handle.send(kind + b" ".join(b"%d" % number for number in numbers))
 
 
 class _ForkedChild:
-    """A forked worker, until it is reaped and its slot has closed its handle."""
+    """The fork server's record of a worker, until it is reaped and its slot has closed the
+    handle."""
 
     def __init__(self, pid: int, handle: socket.socket) -> None:
         self.handle = handle
         self.oom_kill: tuple[int, ...] = ()
-        self._pid = pid  # 0 once it is reaped
+        self._pid = pid  # 0 after the worker is reaped
 
     @property
     def pid(self) -> int:
         return self._pid
 
     def is_wanted(self) -> bool:
-        """Whether its slot still holds the other end. Reads and drops its messages."""
+        """Discard pending messages, and return whether the slot still has the handle open."""
         while True:
             try:
                 if not self.handle.recv(MESSAGE_BYTES_MAX):
@@ -89,7 +95,8 @@ class _ForkedChild:
 
     def signal(self, number: int) -> None:
         if self._pid:
-            with contextlib.suppress(ProcessLookupError):  # just forked, it has no group yet
+            # A newly forked worker may not have its own process group yet.
+            with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._pid, number)
 
     def kill_for_memory(self, used_mb: int, limit_mb: int) -> None:
@@ -100,10 +107,11 @@ class _ForkedChild:
     def kill(self) -> None:
         if self._pid:
             signal_group(self._pid)
-            os.kill(self._pid, signal.SIGKILL)  # just forked, it may not have its own group yet
+            # Also kill by pid, because a newly forked worker may not have its own group yet.
+            os.kill(self._pid, signal.SIGKILL)
 
     def reap(self) -> bool:
-        """Reap the worker if it has ended, and tell its slot how. Returns whether it has ended."""
+        """If the worker has exited, reap it, send its status to the slot, and return True."""
         if os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOWAIT | os.WNOHANG) is None:
             return False
         self.kill()
@@ -114,7 +122,7 @@ class _ForkedChild:
 
 
 class ForkServerLoop:
-    """The main loop of a fork server, after it has imported everything."""
+    """The fork server's main loop, which starts after the initial imports."""
 
     def __init__(
         self,
@@ -134,23 +142,24 @@ class ForkServerLoop:
         self._oom_guard = _make_oom_guard()
         self._forked_s = 0.0
         self._forks = 0
-        self._by_handle: dict[int, _ForkedChild] = {}  # until their slots close the handles
+        # Workers by the file descriptor of their handle, until the slot closes that handle.
+        self._by_handle: dict[int, _ForkedChild] = {}
         self._poller = select.poll()
-        self._sigchld_reader, self._sigchld_writer = (
-            os.pipe()
-        )  # the kernel writes to it when a child has ended
+        # SIGCHLD writes to this pipe (see set_wakeup_fd), which wakes the poll when a child exits.
+        self._sigchld_reader, self._sigchld_writer = os.pipe()
         for end in (self._sigchld_reader, self._sigchld_writer):
             os.set_blocking(end, False)
 
     def serve(self) -> None:
-        """Handle requests until the node closes its end."""
+        """Handle requests until the node disconnects."""
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        # The node's program may have blocked the signal, and that is inherited.
+        # The signal mask is inherited, and the node's program may have blocked SIGCHLD.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
         signal.set_wakeup_fd(self._sigchld_writer, warn_on_full_buffer=False)
         for end in (self._sigchld_reader, self._requests.fileno()):
             self._poller.register(end, select.POLLIN)
-        gc.freeze()  # otherwise garbage collection in a worker would copy every page
+        # Without this, garbage collection in a worker would copy every shared page.
+        gc.freeze()
         self._requests.send(SERVING)
         while True:
             self._poller.modify(self._requests, select.POLLIN if self._may_fork() else 0)
@@ -169,13 +178,13 @@ class ForkServerLoop:
         return 1000 * wait_s if self._workers and wait_s is not None else None
 
     def _may_fork(self) -> bool:
-        """Whether to start a worker if one is requested: it would use memory."""
+        """Return whether a fork is allowed now. Forks are throttled while memory is short."""
         if not self._workers or not self._oom_guard.is_short:
             return True
         return time.monotonic() - self._forked_s > FORK_PAUSE_S
 
     def _take_request(self) -> bool:
-        """Fork a worker, or import modules. Returns False if the node has closed its end."""
+        """Handle one fork or import request. Return False if the node has disconnected."""
         message, descriptors, _, _ = socket.recv_fds(
             self._requests, OPTIONS_BYTES_MAX, DESCRIPTORS_PER_FORK
         )
@@ -199,10 +208,11 @@ class ForkServerLoop:
         return True
 
     def _import_parts(self, *, with_pipelines: bool) -> None:
-        """Before a fork, import the parts of this library that workers can share."""
+        """Import optional modules of this library before a fork, so that workers share them."""
         known = len(sys.modules)
         self._forks += 1
-        # These imports are quick compared with those of packages, so deferring them saves little.
+        # Small scripts skip these imports. With preloaded packages, deferring them would save
+        # comparatively little, so they happen before the first fork.
         if self._forks == (1 if self._has_packages else SMALL_SCRIPT_FORKS + 1):
             import_optional_parts()
         if self._forks > SMALL_SCRIPT_FORKS and with_pipelines:
@@ -228,7 +238,7 @@ class ForkServerLoop:
     def _become_worker(
         self, handle: socket.socket, connection: int, lifeline: int, errors: int
     ) -> NoReturn:
-        """In the fork: close everything of the fork server, and start as a worker."""
+        """In the forked child, close the fork server's file descriptors and run the worker."""
         try:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -247,13 +257,13 @@ class ForkServerLoop:
             os.set_inheritable(connection, False)
             die_with(lifeline)
             run_worker(socket.socket(fileno=connection), self._options, self._preloaded_bytes)
-        except BaseException:  # noqa: BLE001  it must not continue as the fork server
+        except BaseException:  # noqa: BLE001  the child must never return to the server loop
             sys.excepthook(*sys.exc_info())
         finally:
             os._exit(EXIT_START_FAILED)
 
     def _handle_kill(self, worker: _ForkedChild) -> None:
-        """Kill the worker: its slot has asked for that, or has closed the handle."""
+        """Kill a worker whose slot has sent ``KILL`` or closed the handle."""
         worker.kill()
         if not worker.is_wanted():
             self._poller.unregister(worker.handle)
@@ -267,7 +277,7 @@ class ForkServerLoop:
 
 
 def _is_silent(handle: socket.socket) -> bool:
-    """Whether neither "kill" nor the end has come before the worker exists."""
+    """Return whether a fork request is still valid: its slot has neither sent KILL nor hung up."""
     try:
         handle.recv(MESSAGE_BYTES_MAX)
     except BlockingIOError:
@@ -278,13 +288,13 @@ def _is_silent(handle: socket.socket) -> bool:
 
 
 def _make_oom_guard() -> OomGuard:
-    """Return a guard for workers that begin with the present size of this process."""
+    """Return an OOM guard that uses this process's current size as the size of an idle worker."""
     find_largest = partial(find_largest_worker, idle_bytes=read_process_memory(os.getpid()))
     return OomGuard(CgroupMemory(), find_largest=find_largest)
 
 
 def _import_packages(names: str) -> int:
-    """Import these modules, and return how many bytes of memory they take."""
+    """Import the space-separated modules in ``names``, and return the memory used, in bytes."""
     size_bytes = preload_modules(names.split())
     end_threads()
     _exit_unless_fork_safe()
@@ -298,19 +308,22 @@ def _exit_unless_fork_safe() -> None:
 
 
 def main() -> None:
-    """Start the fork server. ``workers/interpreter.py`` passes the arguments."""
+    """Entry point of the fork server. ``workers/interpreter.py`` supplies the arguments."""
     requests, lifeline = map(int, sys.argv[1:])
     die_with(lifeline)
     sock = socket.socket(fileno=requests)
-    sock.setblocking(True)  # as in ``run_worker``
+    # gevent or a default socket timeout can make the socket non-blocking.
+    sock.setblocking(True)
     setup = sock.recv(OPTIONS_BYTES_MAX).decode()
     if not setup:
-        return  # the node has closed its end
+        # The node has disconnected.
+        return
     arguments, variables, packages = setup.split("\0")
     options = LaunchOptions.read(arguments.split("\n"))
     preloaded_bytes = 0
     if packages:
-        set_worker_share(processor_share(options.limits.slots))  # they read it on import
+        # Packages read their thread limits at import time.
+        set_worker_share(processor_share(options.limits.slots))
         set_variables(msgspec.json.decode(variables), whole=False)
         preloaded_bytes = _import_packages(packages)
     ForkServerLoop(

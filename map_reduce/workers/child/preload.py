@@ -1,15 +1,15 @@
-"""Imports the packages of jobs in a fork server, so that its workers start with them.
+"""Preloads packages in a fork server, so that its workers start with them already imported.
 
-Each job has its own processes, and importing pandas or torch takes seconds of processor time in
-each of them. So another fork server imports them, and the processes of such jobs are its forks
-(``pool/spawner.py``). Forks share whatever an import has opened, so only the
-``PRELOADABLE_MODULES`` of ``shipping/installed_imports.py`` are imported here. On a cluster, the
-scripts of these jobs must have imported the same packages, and set the same environment variables,
-which packages can read on import.
+Each job has its own workers, and importing pandas or torch costs seconds of CPU time in each of
+them. A separate fork server therefore imports such packages once, and forks the workers of the jobs
+that need them (``pool/spawner.py``). Forks share any resource that an import has opened, so only
+the ``PRELOADABLE_MODULES`` from ``shipping/installed_imports.py`` are preloaded. On a cluster, jobs
+share a fork server only if their scripts imported the same packages and set the same environment
+variables, because packages can read these on import.
 
-A fork copies one thread only, and others could hold a lock that is then never released. Numeric
-libraries start threads when they are imported, but stop them before each fork. If other threads
-remain, or if an import fails, the fork server exits and workers import the packages themselves.
+A fork copies only the calling thread, so a lock held by another thread would never be released.
+Numeric libraries start threads on import, but stop them before each fork. If other threads remain,
+or if an import fails, the fork server exits, and workers import the packages themselves.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from map_reduce.execution.shuffle.memory import choose_memory_probe
 from map_reduce.util.environment import known_secrets
 
 FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
-"""Names of threads whose library prepares for forks, and starts them again if needed."""
+"""Names of threads that are safe to fork with, because their library installs fork handlers."""
 
 
 def preload_modules(names: Sequence[str]) -> int:
-    """Import these modules, if they are installed. Returns how many bytes of memory they take.
+    """Import those of the given modules that are installed, and return the memory used, in bytes.
 
-    A failed import must terminate the process: it leaves submodules behind, which would break the
-    job's own import even if the user's code first patches the cause.
+    A failed import must terminate the process. It leaves submodules behind, which would break the
+    job's own import even if user code patched the cause first.
     """
     measure = choose_memory_probe()
     before_bytes = measure()
@@ -41,15 +41,17 @@ def preload_modules(names: Sequence[str]) -> int:
 
 
 def end_threads() -> None:
-    """Fork once, so that numeric libraries end their threads."""
+    """Fork once, which makes numeric libraries stop their threads."""
     if not (pid := os.fork()):
         os._exit(0)
     os.waitpid(pid, 0)
 
 
 def import_optional_parts() -> None:
-    """Import the parts of this library that only some jobs use. Workers that were forked earlier
-    import the parts that they need by themselves; all later workers share them."""
+    """Import the modules of this library that only some jobs use.
+
+    All workers forked afterwards share these modules. Earlier workers import them on demand.
+    """
     import map_reduce.execution.loops.batch
     import map_reduce.execution.map.collectors.part
     import map_reduce.execution.map.column_groups
@@ -71,11 +73,12 @@ def import_optional_parts() -> None:
     from map_reduce.pickling.cloudpickle_internals import load_cloudpickle
 
     load_cloudpickle()
-    known_secrets()  # it keeps its answer, and the pattern that it has compiled
+    # Warm this function's cache, and compile its regular expression.
+    known_secrets()
 
 
 def import_pipeline_parts() -> None:
-    """Do the same for the parts that run pipelines, and that write their tables."""
+    """Import the modules that run pipelines and write tables, so that later workers share them."""
     import map_reduce.execution.pipeline.program
     import map_reduce.writers.item_columns
 
@@ -89,7 +92,7 @@ def import_pipeline_parts() -> None:
 
 
 def is_fork_safe() -> bool:
-    """Whether this process can fork safely: no thread is left that a fork would miss."""
+    """Return whether all other threads of this process, if any, are known to be fork-safe."""
     others = {*os.listdir("/proc/self/task")} - {str(os.getpid())}
     return all(_thread_name(thread) in FORK_SAFE_THREADS for thread in others)
 
@@ -98,13 +101,17 @@ def _thread_name(thread: str) -> str:
     try:
         with open(f"/proc/self/task/{thread}/comm") as file:
             return file.read().strip()
-    except FileNotFoundError:  # it has just ended
+    except FileNotFoundError:
+        # The thread has just exited.
         return ""
 
 
 def reseed_generators() -> None:
-    """In a fork: reseed the global generators of NumPy and torch, as a new import would. Python
-    does the same for ``random``, and the preloadable modules use no other shared generator."""
+    """Reseed the global random generators of NumPy and torch in a forked worker.
+
+    A fresh import would do the same. Python reseeds ``random`` itself, and the preloadable modules
+    use no other global generator.
+    """
     if (numpy_random := sys.modules.get("numpy.random")) is not None:
         numpy_random.seed()
     if (torch := sys.modules.get("torch")) is not None:

@@ -1,10 +1,10 @@
-"""Detects whether tasks have left a worker process unfit for more.
+"""Checks whether a worker can be reused after a task.
 
-The process belongs to the job, so its state stays as the functions leave it, as in a script: they
-may have set a variable, opened a connection or started a helper, and rely on that. The process is
-replaced only if it has no standard output any more, or if it has so many open files, threads or
-children that another thousand tasks could exhaust the machine. That does not hold for a
-process with values of ``per_worker`` functions, which can own any number of these.
+A worker belongs to one job, so it keeps whatever state the job's functions leave behind, as a
+script would. The functions may rely on a variable, connection or helper process from an earlier
+task. A worker is replaced only if a standard stream was closed or replaced, or if it has leaked so
+many files, threads or child processes that another thousand tasks could exhaust the machine. The
+leak limits do not apply to workers with ``per_worker`` values, which can own any number of these.
 """
 
 from __future__ import annotations
@@ -16,32 +16,34 @@ from map_reduce.pickling import PROCESS
 from map_reduce.system import processes, signals
 
 FILES_MAX = 100
-"""How many files tasks can leave open in a process."""
+"""Maximum number of files that tasks can leave open before the worker is replaced."""
 
 THREADS_MAX = 100
-"""How many threads can continue."""
+"""Maximum number of threads that tasks can leave running before the worker is replaced."""
 
 CHILDREN_MAX = 16
-"""How many child processes can continue, or be left without a wait for their end."""
+"""Maximum number of running or unreaped child processes before the worker is replaced."""
 
 
 class Leftovers:
-    """Compares a process with its state before its job began."""
+    """Detects leaked resources by comparing a worker with its state at the start of its job."""
 
     demanded = ""
-    """The reason, if the job itself wants this process to be replaced after the present task."""
+    """The reason, if the job has requested that this worker be replaced after the current task."""
 
     def __init__(self) -> None:
         self._streams = [_file_identity(descriptor) for descriptor in range(3)]
         self._descriptor = _lowest_free_descriptor()
 
     def reason_to_recycle(self, concurrency: int = 0) -> str:
-        """Why the process must be replaced, or "". Called between two tasks.
+        """Return the reason to replace this worker, or "" if it can be reused. Call between tasks.
 
         Args:
-            concurrency: of the task's calls. Each can keep a thread and a connection.
+            concurrency: the task's number of concurrent calls. Each call can keep a thread and a
+                connection open, so the limits are raised by this amount.
         """
-        signals.cancel_alarm()  # otherwise an alarm would go off in the next task
+        # A pending alarm would otherwise fire during the next task.
+        signals.cancel_alarm()
         if self.demanded:
             return self.demanded
         if [_file_identity(descriptor) for descriptor in range(3)] != self._streams:
@@ -59,15 +61,17 @@ class Leftovers:
 
 def _lowest_free_descriptor() -> int:
     try:
-        probe = os.dup(2)  # opening a file would take three times as long
+        # dup is three times as fast as opening a file.
+        probe = os.dup(2)
     except OSError:
-        return 1 << 30  # none is free, or user code has closed this one
+        # No descriptor is free, or user code has closed stderr.
+        return 1 << 30
     os.close(probe)
     return probe
 
 
 def _file_identity(descriptor: int) -> tuple[int, int] | None:
-    """The device and inode of the file, or None if the descriptor is closed."""
+    """Return the device and inode of an open file, or None if the descriptor is closed."""
     try:
         status = os.fstat(descriptor)
     except OSError:

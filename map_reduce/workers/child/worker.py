@@ -1,16 +1,17 @@
-"""Runs a worker process: attempts of one job, one after another, until its node ends it.
+"""The main loop of a worker process, which runs one job's attempts until its node kills it.
 
-It has two threads. The main thread runs user code, as in a script. The watcher reads the node's
-socket and reports the progress of the running attempt. When the node ends, the kernel closes the
-socket, and the watcher kills the process group with all user code. User code that never releases
-the interpreter lock (a long regular expression) would stop the watcher. So the system
-also kills the group by itself (see ``system/processes``).
+A worker has two threads. The main thread runs user code, as it would in a script. The watcher
+thread reads from the node's socket and reports the running attempt's progress. If the node exits,
+the kernel closes the socket, and the watcher kills the process group, including all user code. User
+code that never releases the GIL, such as a slow regular expression, would block the watcher, so the
+operating system also kills the group independently (see ``system/processes``).
 
-The process never ends by itself: the node kills it. Exit handlers of user code do not run. Only
-if ``per_worker`` functions have to clean up, the node first asks for that. The watcher then
-interrupts the main thread with a signal, so that the task's code does not go on meanwhile.
+A worker never exits on its own: the node kills it, and the exit handlers of user code do not run.
+The one exception is the clean-up of ``per_worker`` values, which the node requests first. The
+watcher then interrupts the main thread with a signal, so that the task's code does not keep running
+during the clean-up.
 
-This module is imported at every start of a process, so it imports little.
+Every worker imports this module at startup, so keep its imports few.
 """
 
 from __future__ import annotations
@@ -108,38 +109,44 @@ from map_reduce.workers.interface import entry_path, output_path, trace_file_pat
 from map_reduce.workers.trace_file import TraceEntry, TraceWriter
 
 FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
-"""The watcher first checks an attempt this long after it has arrived."""
+"""Delay between receiving an attempt and the watcher's first check of it."""
 
 FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
 """How much freed memory a process keeps for later: up to this, and up to this part of what it can
 use."""
 
 LONG_IMPORT_S = 0.05
-"""If loading a job's functions takes more processor time, most of it is spent on imports. Then the
-process reports which modules they were."""
+"""CPU time for loading a job's functions above which the worker reports the imported modules.
+
+Most of such a long load is spent on imports.
+"""
 
 INTERRUPT_WAIT_S = 1.0
-"""If the system cannot end a wait of the main thread, the watcher cleans up after this time."""
+"""Time that the watcher waits for the main thread before it runs the clean-up itself.
+
+Only used on systems where a signal cannot interrupt a blocked main thread.
+"""
 
 _READER = worker_frame_reader()
-"""Created at import, and so in the fork server, for all worker processes."""
+"""The frame reader. It is created at import time, so forked workers inherit it ready for use."""
 
 
 class NodeConnection:
-    """The worker's end of the socket. User code can close it or fork with it."""
+    """The worker's end of the socket to its node. Handles user code that closes it or forks."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
         self._number = sock.fileno()
         self._identity = processes.socket_identity(self._number)
         self._lock = threading.Lock()
-        # A forked child of user code must not keep the connection open after this process has died.
+        # If user code forks, the child must not keep the connection open after this worker has
+        # died.
         processes.at_fork(after_in_child=sock.close)
 
     def check(self) -> None:
-        """End the process if user code has closed the socket's descriptor.
+        """Exit the process if user code has closed the socket's file descriptor.
 
-        That is also the case in a forked child that returns from user code.
+        This also terminates a forked child that returns from user code.
         """
         if processes.socket_identity(self._number) != self._identity:
             os._exit(EXIT_CONNECTION_CLOSED)
@@ -150,11 +157,15 @@ class NodeConnection:
             try:
                 self.socket.sendall(encode_frame(message))
             except OSError:
-                processes.kill_own_group()  # the node is gone
+                # The node has exited.
+                processes.kill_own_group()
 
     def hang_up(self) -> None:
-        """Ask the node to kill this process. If the process ended by itself, Windows would drop the
-        messages that the node has not read yet."""
+        """Shut down the connection, and wait for the node to kill this process.
+
+        If the worker simply exited, Windows would discard the messages that the node has not yet
+        read.
+        """
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_WR)
             time.sleep(CLEAN_UP_S_MAX)
@@ -162,11 +173,11 @@ class NodeConnection:
 
 
 class WorkerProcess:
-    """The two threads of a worker process: one runs attempts, and one talks to the node.
+    """A worker's state and its two threads: the main thread runs attempts, the watcher does I/O.
 
     Args:
-        preloaded_bytes: the memory of the packages with which it began. That counts against no
-            limit: all forks share it, and this job may need none of these packages.
+        preloaded_bytes: the memory used by preloaded packages. It does not count towards any limit,
+            because all forks share it and this job may not need these packages.
     """
 
     def __init__(
@@ -178,14 +189,16 @@ class WorkerProcess:
         self._preloaded_bytes = preloaded_bytes
         self._functions: LoadedFunctions | None = None
         self._inbox: SimpleQueue[list[Run]] = SimpleQueue()
-        # Attempts that came and have not begun, each in its own list. A thread that pops it from
-        # the list, to begin it or to give it back, owns it. An attempt that was given back can come
-        # again, in another list: the old entry must not start it.
+        # Attempts that were received but have not started, each in its own one-element list.
+        # Whichever thread pops an attempt, to start it or to return it to the node, owns it. A
+        # returned attempt can be sent again, and then gets a new list, so that the stale entry in
+        # the inbox cannot start it.
         self._waiting: dict[int, list[Run]] = {}
-        self._trackers: dict[int, ProgressTracker] = {}  # of attempts with allowances, to their end
+        # Progress trackers of the unfinished attempts that have a quota, by attempt number.
+        self._trackers: dict[int, ProgressTracker] = {}
         self._running: Run | None = None
-        self._preempted = -1  # the number of the last attempt that was preempted
-        self._sharing = -1  # and of the last one that was told of idle slots
+        self._preempted = -1  # number of the last attempt that was preempted
+        self._sharing = -1  # number of the last attempt that was notified of idle slots
         self._tracker = ProgressTracker()
         self._watch = TimeSampler()
         self._memory_limit = MemoryBound(0)
@@ -196,7 +209,7 @@ class WorkerProcess:
         self._cleaning = threading.RLock()
 
     def serve(self) -> NoReturn:
-        """Run attempts. Does not return."""
+        """Run attempts until the process is killed."""
         PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
         PROCESS.restart_timeout = lambda delay_s: self._connection.send(RestartTimeout(delay_s))
         PROCESS.send_log_record = self._output.write_record
@@ -204,7 +217,7 @@ class WorkerProcess:
         PROCESS.find_item_number = lambda: self._tracker.find_item_number()
         log_warnings_of_process()
         signal.signal(signals.INTERRUPT, self._handle_interrupt)
-        # A third of the cost of threading.Thread, and user code does not see the thread.
+        # This costs a third as much as threading.Thread, and hides the thread from user code.
         _thread.start_new_thread(self._run_watcher, ())
         self._connection.send(Ready())
         leftovers: Leftovers | None = None
@@ -218,16 +231,19 @@ class WorkerProcess:
                 pickled = run.local.functions or run.order.functions.inline
                 self._output.open_stdout(run.folder, through_pipes=stream_pipes.are_needed(pickled))
                 leftovers = Leftovers()
-            # So that no report mixes this attempt with the previous one.
+            # Use a new sampler and tracker, so that reports never mix data from two attempts.
             profile = Profile() if run.order.rules.profile else None
             watch = TimeSampler(profile)
             self._tracker = self._trackers.get(run.number) or ProgressTracker()
             self._watch = watch
-            self._running = run  # first this, so that the watcher sees it in one of the two
+            # Mark the attempt as running before removing it from _waiting, so that the watcher
+            # always sees it in at least one of the two.
+            self._running = run
             del self._waiting[run.number]
             if self._run(run, leftovers):
                 break
-        while True:  # later attempts must not begin here; the node will end the process
+        # This worker must not start any more attempts. Wait for the node to kill it.
+        while True:
             self._inbox.get()
 
     def _measure_own_memory(self) -> int:
@@ -235,7 +251,7 @@ class WorkerProcess:
         return measure() - self._preloaded_bytes
 
     def _run(self, run: Run, leftovers: Leftovers) -> str:
-        """Run an attempt. Returns why this process must not be used again, or ""."""
+        """Run an attempt. Return the reason to replace this worker, or "" if it can be reused."""
         cpu_s = time.process_time()
         began_s = time.monotonic()
         tracker = self._tracker
@@ -268,7 +284,8 @@ class WorkerProcess:
                             self._functions = start_job(order, pickled)
                     finally:
                         self._stdout_bytes_at_load = self._output.stdout_bytes
-                    # Only here, so that the user's modules are imported as in the script.
+                    # Rename the process only now, so that the user's modules see the same name on
+                    # import as in the script.
                     _name_process(self._node, run.worker_number)
                     if time.process_time() - cpu_s > LONG_IMPORT_S:
                         self._connection.send(Imported(*arrival.imported_packages(known)))
@@ -307,16 +324,18 @@ class WorkerProcess:
         return recycle
 
     def _handle_interrupt(self, *_: object) -> None:
-        with self._cleaning:  # the task's code does not go on while the watcher cleans up
+        # Block the task's code while the watcher is cleaning up.
+        with self._cleaning:
             self._clean_up()
         self._memory_limit.raise_if_exceeded()
 
     def _clean_up(self) -> None:
-        """Clean up and end the process, if the node has asked for that."""
+        """Clean up the ``per_worker`` values and exit, if the node has requested it."""
         if not self._must_clean_up:
             return
         self._must_clean_up = False
-        from map_reduce.workers import values  # late: only some jobs have values
+        # Imported lazily, because only some jobs use per_worker.
+        from map_reduce.workers import values
 
         try:
             values.clean_up()
@@ -341,8 +360,11 @@ class WorkerProcess:
         self._connection.send(Answered(run.number, answers, self._output.position()))
 
     def _reason_to_recycle(self, outcome: Outcome, skipping: Skipping | None) -> str:
-        """Why the next attempt must run in another process, or "". Doubtful records get one anyway
-        if there are other nodes."""
+        """Return the reason why the next attempt needs a new worker, or "" if it does not.
+
+        An unconfirmed failure is not a reason if the cluster has other nodes, because the record is
+        then retried in another process anyway.
+        """
         is_shared = skipping is not None and skipping.has_other_nodes
         if self._functions is None:
             return "the functions of its job could not be loaded"
@@ -364,10 +386,12 @@ class WorkerProcess:
             processes.kill_own_group()
 
     def _listen(self) -> None:
-        """Read messages until the node's end is closed."""
+        """Handle the node's messages and monitor the running attempt, until the node
+        disconnects."""
         poller = processes.new_poller()
         poller.register(self._connection.socket, processes.READABLE)
-        report_s = time.monotonic()  # when the last report was sent or the last message came
+        # The time of the last report sent or message received.
+        report_s = time.monotonic()
         wait_s = SAMPLE_INTERVAL_S
         while True:
             busy = self._waiting or self._running
@@ -397,7 +421,8 @@ class WorkerProcess:
                     return
                 for message in _READER.messages():
                     self._handle_message(message)
-                    # These come at any pace.
+                    # These messages can be received at any rate, so they must not postpone the next
+                    # report.
                     if not isinstance(message, SetAllowance | FeedItems | LookupReply):
                         report_s = now_s
             if run is not None and now_s - report_s >= REPORT_INTERVAL_S:
@@ -407,14 +432,16 @@ class WorkerProcess:
     def _send_early_results(self, run: Run, tracker: ProgressTracker, now_s: float) -> None:
         if (results := tracker.early_results) is None:
             return
-        # Results that are too large for the memory or for a frame are sent when the attempt ends.
+        # Results that do not fit in memory or in a frame are sent when the attempt finishes.
         with contextlib.suppress(MemoryError, ProtocolError):
             if (event := results.take_if_stuck(now_s)) is not None:
                 self._connection.send(Progressed(run.number, event, self._output.position()))
 
     def _request_more_reducers(self, tracker: ProgressTracker, now_s: float) -> Rest | None:
-        """Ask for the reduce to start over with more tasks, unless the job prints to standard
-        output. Its lines can be results, and other tasks would print them a second time."""
+        """Request a restart of the reduce with more tasks, unless the job prints to stdout.
+
+        Printed lines can be the job's results, and the new tasks would print them a second time.
+        """
         prints = self._output.stdout_bytes > self._stdout_bytes_at_load
         return None if prints else tracker.share(now_s)
 
@@ -446,8 +473,11 @@ class WorkerProcess:
 
 
 class _OwnIdentity(tuple[int]):
-    """The processes that a function starts do not inherit it. They count from 1, as those of a
-    script do, so their first number tells them apart."""
+    """A ``multiprocessing`` process identity that child processes do not inherit.
+
+    Children of a worker are then numbered from 1, as in a script, so the first element of their
+    identity distinguishes them.
+    """
 
     def __add__(self, child: Any) -> Any:
         return child
@@ -457,8 +487,11 @@ class _OwnIdentity(tuple[int]):
 
 
 def _name_process(node: str, number: int) -> None:
-    """Set what ``multiprocessing.current_process()`` shows, without importing that. Programs
-    choose a scratch file by the name, and a GPU or a core by the number."""
+    """Set the name and number of ``multiprocessing.current_process()`` once that module is
+    imported.
+
+    Programs use the name to choose a scratch file, and the number to choose a GPU or core.
+    """
 
     def set_name(multiprocessing: ModuleType) -> None:
         process = multiprocessing.current_process()
@@ -471,7 +504,7 @@ def _name_process(node: str, number: int) -> None:
 
 
 def _claim(waiting: list[Run]) -> Run | None:
-    """Take the attempt, unless another thread has taken it."""
+    """Take ownership of a waiting attempt. Return None if another thread took it first."""
     try:
         return waiting.pop()
     except IndexError:
@@ -481,7 +514,7 @@ def _claim(waiting: list[Run]) -> Run | None:
 def _build_report(run: Run, tracker: ProgressTracker, written: int) -> Report:
     try:
         current = sanitize_text(tracker.current)
-    except Exception:  # noqa: BLE001  user code makes the text of a key
+    except Exception:  # noqa: BLE001  formatting a key runs user code
         current = ""
     calls = find_call_status(tracker)
     if is_alive := tracker.is_alive:
@@ -509,7 +542,7 @@ def _trace_callback(trace: TraceWriter) -> Callable[[str, int, str, str], None]:
 
 
 def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSampler) -> Outcome:
-    """Add the time that the attempt took, if the outcome has counts."""
+    """Add the attempt's timings and profile to the outcome of a successful map or reduce."""
     if isinstance(outcome, MapOutput | ReduceOutput):
         counts = msgspec.structs.replace(
             outcome.counts,
@@ -529,7 +562,10 @@ def _with_times(outcome: Outcome, cpu_s: float, wall_s: float, watch: TimeSample
 
 
 def _flush() -> str:
-    """Write out what user code printed, since the process can be killed at any time."""
+    """Flush stdout and stderr, because the process can be killed at any time.
+
+    Returns the reason to replace this worker if flushing fails, and otherwise "".
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -539,7 +575,7 @@ def _flush() -> str:
 
 
 class LaunchOptions(NamedTuple):
-    """The command line of a pool's worker processes, as written by ``workers/launch.py``."""
+    """A worker's parsed command-line arguments. ``workers/launch.py`` builds them."""
 
     node: str
     niceness: int
@@ -552,24 +588,26 @@ class LaunchOptions(NamedTuple):
 
 
 def run_worker(sock: socket.socket, options: LaunchOptions, preloaded_bytes: int = 0) -> NoReturn:
-    """Run as a worker process for the node at the other end of this socket."""
+    """Turn this process into a worker that serves the node connected to ``sock``."""
     PROCESS.become_worker()
     del sys.argv[1:]
     raise_oom_score()
     confine(options.limits)
     PROCESS.file_limits = describe_file_limits(options.limits)
-    sock.setblocking(True)  # gevent or a default timeout in the script makes it non-blocking
+    # gevent or a default socket timeout can make the socket non-blocking.
+    sock.setblocking(True)
     worker = WorkerProcess(NodeConnection(sock), options.node, options.limits, preloaded_bytes)
-    gc.freeze()  # imported modules stay for good, and are shared with other workers
+    # Imported modules live forever and share pages with other workers, so exclude them from garbage
+    # collection.
+    gc.freeze()
     gc.enable()
-    processes.lower_priority(
-        options.niceness
-    )  # only now: a job may be waiting until the process is ready
+    # Lower the priority only after startup, because a job may be waiting for this worker.
+    processes.lower_priority(options.niceness)
     worker.serve()
 
 
 def main() -> None:
-    """Start a worker process with its own interpreter."""
+    """Entry point of a worker that runs in its own interpreter instead of being forked."""
     sock, lifeline = processes.join_parent()
     packages, *arguments = sys.argv[1:]
     options = LaunchOptions.read(arguments)
@@ -579,7 +617,9 @@ def main() -> None:
         from map_reduce.workers.child.preload import preload_modules
 
         del sys.argv[1:]
-        set_worker_share(processor_share(options.limits.slots))  # they read it on import
-        with processes.in_parents_folder():  # matplotlib, for one, reads its settings there
+        # Packages read their thread limits at import time.
+        set_worker_share(processor_share(options.limits.slots))
+        # Some packages, such as matplotlib, read their settings from the working folder.
+        with processes.in_parents_folder():
             preloaded_bytes = preload_modules(packages.split())
     run_worker(sock, options, preloaded_bytes)
