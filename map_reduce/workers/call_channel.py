@@ -46,8 +46,11 @@ class CallLink:
         with self._lock:
             if allowance.version < self._allowance.version:
                 return
-            self._allowance, self._arrived_s, self._is_new = allowance, self._now_s(), True
-            if (on_change := self._on_change) is None:  # no worker knows an earlier one
+            self._allowance = allowance
+            self._arrived_s = self._now_s()
+            self._is_new = True
+            if (on_change := self._on_change) is None:
+                # No worker has seen an earlier quota, so the new one needs no confirmation.
                 self._status = CallStatus(allowance)
         if on_change is not None:
             on_change()

@@ -71,12 +71,9 @@ def describe_timeout(
     """
     summary = f"still running after {order.rules.timeout_s:g} s, so it was stopped"
     trace_entry = position.trace_entry
-    slow_record = (
-        trace_entry is not None and now_s - trace_entry.begun_s >= order.rules.timeout_s / 2
-    )
-    suspect = (
-        position.suspect(summary, TaskTimeoutError.__name__, sure=True) if slow_record else None
-    )
+    suspect = None
+    if trace_entry is not None and now_s - trace_entry.begun_s >= order.rules.timeout_s / 2:
+        suspect = position.suspect(summary, TaskTimeoutError.__name__, sure=True)
     return _failed(
         TaskTimeoutError,
         summary,

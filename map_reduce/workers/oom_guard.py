@@ -37,14 +37,21 @@ from typing import NamedTuple, Protocol
 
 from map_reduce.system.machine import CgroupMemory, oom_score_of_workers, read_process_memory
 
-ALL_FILL_BYTES_PER_S, FEW_FILL_BYTES_PER_S = 16 << 30, 4 << 30
-"""Twice as much as workers can fill in a second, on all processors of a large machine and on one or
-two. A guard that checked more often than needed would use up its share of a busy processor, and
-then have to wait."""
+ALL_FILL_BYTES_PER_S = 16 << 30
+"""Twice the rate at which workers can allocate memory on all processors of a large machine.
 
-LOW_SHARE, LOW_BYTES_MAX = 8, 128 << 20
-"""Memory is low if less than one part in ``LOW_SHARE`` of the limit is left, but at most
-``LOW_BYTES_MAX``. While memory is short, each running worker needs this much room."""
+A higher estimate would cause needless checks. These would use up the guard's time slice on a busy
+processor, and so delay the following checks.
+"""
+
+FEW_FILL_BYTES_PER_S = 4 << 30
+"""Twice the rate at which workers can allocate memory on one or two processors."""
+
+LOW_SHARE = 8
+"""Free memory is low when it is below both the limit divided by this and ``LOW_BYTES_MAX``."""
+
+LOW_BYTES_MAX = 128 << 20
+"""Upper bound for the low-memory threshold."""
 
 CRITICAL_SHARE = 2
 """Free memory is critical when it is below the low-memory threshold divided by this number."""

@@ -45,8 +45,8 @@ def append_note(
 
     Unpickling the bundle stops before the trailer.
     """
-    note = pickle.dumps((later, secrets, modules, *files))
-    return b"".join((bundle, note, len(note).to_bytes(_LENGTH_BYTES, "little")))
+    trailer = pickle.dumps((later, secrets, modules, *files))
+    return b"".join((bundle, trailer, len(trailer).to_bytes(_LENGTH_BYTES, "little")))
 
 
 class PoolCalls(PreparedCalls):

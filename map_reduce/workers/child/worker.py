@@ -111,9 +111,11 @@ from map_reduce.workers.trace_file import TraceEntry, TraceWriter
 FIRST_CHECK_S = 1.5 * LOOK_AFTER_S
 """Delay between receiving an attempt and the watcher's first check of it."""
 
-FREED_BYTES_MAX, FREED_SHARE = 128 << 20, 8
-"""How much freed memory a process keeps for later: up to this, and up to this part of what it can
-use."""
+FREED_BYTES_MAX = 128 << 20
+"""Maximum amount of freed memory that a worker retains for reuse."""
+
+FREED_SHARE = 8
+"""A worker retains freed memory only up to its spill threshold divided by this number."""
 
 LONG_IMPORT_S = 0.05
 """CPU time for loading a job's functions above which the worker reports the imported modules.
@@ -210,7 +212,8 @@ class WorkerProcess:
 
     def serve(self) -> NoReturn:
         """Run attempts until the process is killed."""
-        PROCESS.node, PROCESS.tell_node = self._node, self._connection.send
+        PROCESS.node = self._node
+        PROCESS.tell_node = self._connection.send
         PROCESS.restart_timeout = lambda delay_s: self._connection.send(RestartTimeout(delay_s))
         PROCESS.send_log_record = self._output.write_record
         PROCESS.mark_loading = self._output.mark_loading
@@ -365,12 +368,16 @@ class WorkerProcess:
         An unconfirmed failure is not a reason if the cluster has other nodes, because the record is
         then retried in another process anyway.
         """
-        is_shared = skipping is not None and skipping.has_other_nodes
+        has_other_nodes = skipping is not None and skipping.has_other_nodes
         if self._functions is None:
             return "the functions of its job could not be loaded"
         if isinstance(outcome, MapOutput | ReduceOutput) and outcome.unconfirmed is not None:
             outcome = outcome.unconfirmed.failed
-        if isinstance(outcome, Failed) and outcome.retry and not (outcome.doubtful and is_shared):
+        if (
+            isinstance(outcome, Failed)
+            and outcome.retry
+            and not (outcome.doubtful and has_other_nodes)
+        ):
             return (
                 f"an attempt failed in it ({outcome.failure.kind}), and the next attempt needs a "
                 "new process"
@@ -402,7 +409,9 @@ class WorkerProcess:
                 wait_s = PROFILE_INTERVAL_S
             self._connection.check()
             now_s = time.monotonic()
-            tracker, run = self._tracker, self._running  # in this order: never the next attempt's
+            # Read the tracker first, so that it never belongs to a later attempt than the run.
+            tracker = self._tracker
+            run = self._running
             if run is not None:
                 self._watch.sample(get_thread_frame(self._main), now_s, tracker.steps)
                 tracker.is_preempted = run.number == self._preempted
@@ -451,11 +460,11 @@ class WorkerProcess:
             tracker = self._trackers.setdefault(message.number, ProgressTracker())
             tracker.allow(msgspec.structs.replace(message.allowance, lease_s=lease_s))
         elif isinstance(message, FeedItems):
-            if (fed := self._trackers.get(message.number)) is not None:
-                fed.inbox.put((message.feed, message.files))
+            if (receiver := self._trackers.get(message.number)) is not None:
+                receiver.inbox.put((message.feed, message.files))
         elif isinstance(message, LookupReply):
-            if (asking := self._trackers.get(message.number)) is not None:
-                asking.reply_parts.put(message.data)
+            if (requester := self._trackers.get(message.number)) is not None:
+                requester.reply_parts.put(message.data)
         elif isinstance(message, CleanUp):
             self._begin_clean_up()
         elif isinstance(message, Preempt):
@@ -495,9 +504,10 @@ def _name_process(node: str, number: int) -> None:
 
     def set_name(multiprocessing: ModuleType) -> None:
         process = multiprocessing.current_process()
-        # Nodes can share a folder. Programs look for the number after the only hyphen.
-        place = "" if own_origin() == "embedded" else re.sub(r"\W", "_", f"_{node}")
-        process.name = f"Worker{place}-{number}"
+        # Include the node, because several nodes can share a folder. The name must have only one
+        # hyphen, because programs parse the number after it.
+        node_suffix = "" if own_origin() == "embedded" else re.sub(r"\W", "_", f"_{node}")
+        process.name = f"Worker{node_suffix}-{number}"
         process._identity = _OwnIdentity([number])
 
     when_imported({"multiprocessing": set_name})
