@@ -1,21 +1,21 @@
-"""Shares the slots of a node fairly among jobs.
+"""Shares a node's slots fairly among jobs.
 
-While tasks are short, it is enough to choose well when a slot comes free. The next task is from the
-job that has the fewest slots for its weight; among equals, from the one that has used the least
-time; among equals, from the one that has waited longest. A new job starts level with the one that
-has used least: it gets its share from now on, not for the past.
+While tasks are short, it is enough to pick the right task whenever a slot becomes free. The next
+task comes from the job with the fewest slots relative to its weight. Ties go to the job with the
+least used time, and then to the job that has waited longest. A new job starts at the lowest used
+time of all jobs, so it gets its share from now on, but no credit for the past.
 
-Long tasks free no slots, and GPUs are slow to change hands. Then the division of ``fair_shares.py``
-is enforced (``docs/decisions/0043-preemption-and-extra-slots.md``):
+Long tasks do not free their slots, and reassigning GPUs is slow. In these cases the queue enforces
+the allocation from ``fair_shares.py`` (``docs/decisions/0043-preemption-and-extra-slots.md``):
 
-1. A job that has fewer slots than it should is *owed* the next free slot, and GPUs for it. Between
-   two of its tasks, these stay free rather than go to a long task.
-2. If long tasks have its slots, it runs beside them in extra slots.
-3. If that lasts, or cannot be done, those tasks are *preempted*: they end after their current
-   record, and give the others back to their master.
+1. A job that is below its share is *owed* the next free slot, along with the GPUs that it needs.
+   Between two of its tasks, these stay reserved instead of going to a long task.
+2. If long tasks occupy the job's slots, it runs alongside them in extra slots.
+3. If this continues, or no extra slot is possible, the long tasks are *preempted*: they stop after
+   their current record, and return the remaining records to their master.
 
-A task waits even beside a free slot if its job has as many workers as it allows, or if running
-tasks have the GPUs that it needs.
+A task waits despite a free slot if its job has reached its worker limit, or if running tasks hold
+the GPUs that it needs.
 """
 
 from __future__ import annotations
@@ -35,25 +35,32 @@ from map_reduce.workers.pool.fair_shares import (
 from map_reduce.workers.pool.share_history import ShareHistory
 
 TIME_SLICE_S = 0.05
-"""How much more time than others a job can use, divided by its weight, before a slot changes to
-another job: that needs another process."""
+"""How far a job can get ahead in weighted time before a slot switches to another job.
+
+Switching has a cost, because each job needs its own worker process.
+"""
 
 NEW_JOB_WAIT_S = 0.25
-"""After this time, a new job gets an extra slot, or the next free one whatever its weight. Until
-then, its master may still move its task to a node with room."""
+"""Wait after which a new job gets an extra slot, or the next free slot regardless of its weight.
+
+Until then, its master may still move the task to a node with free capacity.
+"""
 
 PREEMPT_AFTER_S = 1.0
-"""How long jobs can have more than their shares. A small job beside them has ended by then."""
+"""How long a job can exceed its share before preemption. Small jobs finish within this time."""
 
 
 class FairQueue:
-    """The waiting attempts of a node. Not thread-safe: its owner holds a lock.
+    """A node's queue of attempts, with weighted fair scheduling across jobs.
+
+    Not thread-safe: the caller must hold a lock.
 
     Args:
-        now_s: monotonic seconds.
-        gpus: how many the node has.
-        slots: how many tasks can run, besides those in extra slots.
-        extra_slots_max: how many of these can run. The last is for a job that has no slot.
+        now_s: a monotonic clock, in seconds.
+        gpus: the node's number of GPUs.
+        slots: the number of regular slots.
+        extra_slots_max: the maximum number of extra slots. The last one is reserved for a job that
+            has no slot at all.
     """
 
     def __init__(
@@ -67,30 +74,35 @@ class FairQueue:
         self._extra_slots_max = extra_slots_max
         self._gpus = gpus
         self._now_s = now_s
-        self._shares: dict[JobKey, JobShare] = {}  # by ``JobKey.whole``
+        self._shares: dict[JobKey, JobShare] = {}  # keyed by JobKey.whole
         self._history = ShareHistory()
         self._enforces_shares = False
-        self._unfair_since_s = math.inf  # since when some job has more slots than it should
+        # The time since which some job has been above its share, or infinity if none is.
+        self._unfair_since_s = math.inf
 
     def __len__(self) -> int:
         return sum(len(share.waiting) for share in self._shares.values())
 
     @property
     def running(self) -> int:
-        """How many tasks have a slot."""
+        """The number of tasks that occupy a slot."""
         return sum(len(share.running) for share in self._shares.values())
 
     @property
     def is_contested(self) -> bool:
-        """Whether several jobs are here and tasks wait or run in extra slots, or a task is
-        preempted. As long as that is so, call :meth:`rebalance` several times a second."""
+        """Whether jobs are competing for slots.
+
+        This is true if there are several jobs and tasks are queued or in extra slots, or if a task
+        is being preempted. While it is true, call :meth:`rebalance` several times per second.
+        """
         if len(self._shares) > 1 and (len(self) > 0 or self.running > self._slots):
             return True
         preempted_jobs = (share for share in self._shares.values() if share.was_preempted)
         return any(task.is_preempted for share in preempted_jobs for task in share.running)
 
     def keeps_others_waiting(self, job: JobKey) -> bool:
-        """Whether another job waits for a slot or for GPUs, and not for its own workers."""
+        """Return whether another job is waiting for a slot or GPUs, rather than for its worker
+        limit."""
         return any(
             share.waiting and not 0 < other.workers_max <= len(share.running)
             for other, share in self._shares.items()
@@ -98,7 +110,7 @@ class FairQueue:
         )
 
     def rebalance(self) -> list[Assignment]:
-        """Divide the slots anew. Returns the tasks whose ``is_preempted`` has changed."""
+        """Recompute the jobs' shares, and return the tasks whose ``is_preempted`` flag changed."""
         self._forget_idle()
         now_s = self._now_s()
         shares = [*self._shares.values()]
@@ -117,11 +129,12 @@ class FairQueue:
         return changed
 
     def put(self, task: Assignment) -> None:
-        """Add a task that waits for a slot."""
+        """Queue a task until a slot is available."""
         self._receive(task).waiting.append(task)
 
     def has_room(self, job: JobKey) -> bool:
-        """Whether the job's limits and the shares of others allow another of its tasks to run."""
+        """Return whether the job's limits and the other jobs' shares allow it to run another
+        task."""
         share = self._shares.get(job.whole)
         if share is not None and 0 < job.workers_max <= len(share.running):
             return False
@@ -133,7 +146,10 @@ class FairQueue:
         return not job.gpus or self._has_gpus_for(job)
 
     def _has_gpus_for(self, job: JobKey) -> bool:
-        """Whether GPUs are free. Among several jobs, they go only where the division says."""
+        """Return whether enough GPUs are free for another task of the job.
+
+        If several jobs need GPUs, only a job that is below its share gets them.
+        """
         share = self._shares.get(job.whole)
         holders = [other for other in self._shares.values() if other.job.gpus]
         is_alone = all(other is share for other in holders)
@@ -143,7 +159,7 @@ class FairQueue:
         return taken + job.gpus <= self._gpus
 
     def begin(self, task: Assignment) -> None:
-        """Note that a task gets a slot without having waited, or after it was taken ahead."""
+        """Mark a task as running that bypassed the queue or came from :meth:`take_ahead`."""
         share = self._get_share(task)
         if task in share.ahead:
             share.ahead.remove(task)
@@ -154,12 +170,12 @@ class FairQueue:
     def take(
         self, last: JobKey | None = None, fits: Callable[[Assignment], bool] = lambda task: True
     ) -> Assignment | None:
-        """Take the next task, which gets a slot now. Returns None if none waits.
+        """Dequeue the next task and mark it as running. Return None if no task can run now.
 
         Args:
-            last: the slot's previous job. The slot continues with it, since its process has the
-                functions, unless it is another job's turn.
-            fits: whether there is memory for a task in an extra slot.
+            last: the slot's previous job. It is preferred unless it is another job's turn, because
+                the slot's worker has already loaded its functions.
+            fits: returns whether there is enough memory to run a task in an extra slot.
         """
         now_s = self._now_s()
         if self.running < self._slots:
@@ -174,8 +190,11 @@ class FairQueue:
         return task
 
     def take_ahead(self, job: JobKey) -> Assignment | None:
-        """Take the next task of this job, for a slot that will soon be free. Returns None if it is
-        another job's turn. Then call :meth:`begin` or :meth:`put_back` for the task."""
+        """Reserve the job's next task for a slot that will soon be free.
+
+        Returns None if it is another job's turn. The caller must later pass the task to
+        :meth:`begin` or :meth:`put_back`.
+        """
         if self.running > self._slots:
             return None
         share = self._share_to_continue(job, self._now_s(), ending=1)
@@ -186,18 +205,18 @@ class FairQueue:
         return task
 
     def put_back(self, task: Assignment) -> None:
-        """Return a task that was taken ahead. It is the next of its job again."""
+        """Return a task from :meth:`take_ahead` to the front of its job's queue."""
         share = self._get_share(task)
         share.ahead.discard(task)
         share.waiting.appendleft(task)
 
     def forget(self, task: Assignment) -> None:
-        """Forget a task that was taken ahead and is no longer wanted."""
+        """Discard a task from :meth:`take_ahead` that is no longer needed."""
         self._get_share(task).ahead.discard(task)
         self._forget_idle()
 
     def end(self, task: Assignment) -> None:
-        """Note that a task has left its slot."""
+        """Record that a task has left its slot, and charge its run time to its job."""
         share = self._shares[task.job.whole]
         now_s = self._now_s()
         share.ended_s += now_s - share.running.pop(task)
@@ -207,7 +226,7 @@ class FairQueue:
         self._forget_idle()
 
     def drop(self, unwanted: Callable[[Assignment], bool]) -> list[Assignment]:
-        """Drop some waiting tasks, and return them."""
+        """Remove and return the queued tasks for which ``unwanted`` returns true."""
         dropped: list[Assignment] = []
         for share in self._shares.values():
             dropped += filter(unwanted, share.waiting)
@@ -216,7 +235,7 @@ class FairQueue:
         return dropped
 
     def end_job(self, job_id: str) -> None:
-        """Expect no more tasks of a job."""
+        """Stop reserving slots for a finished job's expected tasks."""
         for job, share in self._shares.items():
             if job.job_id == job_id:
                 share.unreplaced.clear()
@@ -225,8 +244,11 @@ class FairQueue:
     def _share_to_continue(
         self, job: JobKey | None, now_s: float, ending: int = 0
     ) -> JobShare | None:
-        """The share of a slot's job, if the slot should continue with it. ``ending``: how many of
-        its running tasks will have ended by then."""
+        """Return the share of a slot's current job if the slot should stay with that job, or else
+        None.
+
+        ``ending`` is the number of the job's running tasks that will have finished by then.
+        """
         share = None if job is None else self._shares.get(job.whole)
         if share is None or not share.waiting:
             return None
@@ -252,7 +274,10 @@ class FairQueue:
         return next(iter(self._in_turn(owed or ready, now_s)), None)
 
     def _in_turn(self, shares: list[JobShare], now_s: float) -> list[JobShare]:
-        """Sort jobs that wait. One without a slot comes first, unless it has used the most time."""
+        """Sort waiting jobs into the order in which they get slots.
+
+        A job without a slot comes first, unless it has the highest used time.
+        """
         if len(shares) < 2:
             return shares
         used_s = {share: share.used_s(now_s) for share in shares}
@@ -272,11 +297,12 @@ class FairQueue:
         return self._enforces_shares and share.slots_missing > 0
 
     def _owed_extra_slots(self, now_s: float) -> list[JobShare]:
-        """The jobs that may have an extra slot now, in the order of their turns."""
+        """Return the jobs that are entitled to an extra slot now, in scheduling order."""
         extra = self.running - self._slots
         shares = self._shares.values()
         owed = self._owed() if extra < self._count_blocked_slots(now_s) else []
-        if any(share.long_tasks(now_s) for share in shares):  # also for a job without a first turn
+        # A new job also qualifies if it was denied a first turn, and so has a share of zero.
+        if any(share.long_tasks(now_s) for share in shares):
             owed += [share for share in shares if share.is_unserved and not share.slots]
         ready = [
             share
@@ -288,7 +314,7 @@ class FairQueue:
         return self._in_turn(ready, now_s)
 
     def _count_blocked_slots(self, now_s: float) -> int:
-        """How many slots have long tasks of jobs that should not have these slots."""
+        """Count the slots occupied by long tasks of jobs that are above their share."""
         return sum(
             min(len(share.long_tasks(now_s)), len(share.running) - share.slots)
             for share in self._shares.values()
@@ -296,7 +322,7 @@ class FairQueue:
         )
 
     def _receive(self, task: Assignment) -> JobShare:
-        """Return the share of a task that has just come."""
+        """Return a new task's share, and count the task as the replacement for a finished one."""
         share = self._get_share(task)
         if share.unreplaced:
             share.unreplaced.popleft()
@@ -321,7 +347,7 @@ class FairQueue:
 
 
 def _spare(share: JobShare) -> list[Assignment]:
-    """Let preempted tasks go on if their slots are no longer needed."""
+    """Cancel the preemption of a job's tasks if it is back within its share, and return them."""
     if len(share.running) > share.slots:
         return []
     spared = [task for task in share.running if task.is_preempted]
@@ -331,7 +357,7 @@ def _spare(share: JobShare) -> list[Assignment]:
 
 
 def _preempt(share: JobShare, now_s: float) -> list[Assignment]:
-    """Preempt the long tasks that a job has beyond its share, as far as they can be."""
+    """Preempt a job's divisible long tasks in excess of its share, and return them."""
     surplus = sum(not task.is_preempted for task in share.running) - share.slots
     able = [task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted]
     chosen = able[: max(0, surplus)]

@@ -1,9 +1,9 @@
-"""Decides how many of a node's slots each job should have.
+"""Computes each job's fair share of a node's slots.
 
-Slots are divided by the jobs' weights, and rounded as the seats of a parliament are (Sainte-Laguë).
-No job gets more than it has tasks, workers or GPUs for. If a job's part rounds to nothing, jobs
-take turns, so that their time in slots follows their weights. A new job has the first turn, unless
-a stream of small jobs has just had it.
+Slots are divided in proportion to the jobs' weights, and rounded with the Sainte-Laguë method. No
+job gets more slots than its tasks, its worker limit or the available GPUs allow. If a job's share
+rounds to zero, the jobs take turns, so that their slot time is proportional to their weights. A new
+job gets the first turn, unless a series of small jobs has just used it up.
 """
 
 from __future__ import annotations
@@ -19,38 +19,54 @@ import msgspec
 from map_reduce.workers.interface import Assignment, JobKey
 
 LONG_TASK_S = 1.0
-"""Other jobs do not wait for the end of a task that has run for this long."""
+"""Run time after which a task counts as long, so that other jobs stop waiting for it to finish."""
 
 FIRST_TURN_S_MIN = 1.0
-"""The first turn of a job with a low weight is not shorter than this."""
+"""Minimum length of a new job's first turn, however low its weight is."""
 
 NEXT_TASK_S = 0.25
-"""For this long after a task's end, its master is expected to send another."""
+"""Time after a task finishes during which its master is expected to send the next one."""
 
 NEXT_GPU_TASK_S = 10.0
-"""The same for a job with GPUs. It keeps them from one stage to the next, with its model."""
+"""Like ``NEXT_TASK_S``, for jobs that use GPUs.
+
+It is longer, so that a job keeps its GPUs and its loaded model between stages.
+"""
 
 TURN_S = 5.0
-"""A job without a slot gets one when others have used this much more time, divided by weights."""
+"""Length of a turn. A job without a slot gets one when it is this far behind in weighted time."""
 
 GPU_TURN_S = 300.0
-"""The same among jobs that need GPUs: a change can mean that a model is loaded again."""
+"""Length of a turn among jobs that compete for GPUs, where a switch can mean reloading a model."""
 
 
 class JobShare(msgspec.Struct, eq=False):
-    """One job's tasks on a node, and its share of the slots."""
+    """A job's tasks on one node, and its fair share of that node's slots.
+
+    Attributes:
+        since_s: when the job first appeared on the node.
+        level_s: an offset to the job's used time, so that it gets no credit for the time before it
+            appeared.
+        ended_s: the total run time of the job's finished tasks.
+        running: the running tasks, with their start times.
+        ahead: the tasks that were sent ahead to a worker, and are neither queued nor running.
+        unreplaced: the finish times of tasks that the master has not yet replaced with new ones.
+        slots: the number of slots to which the job is entitled.
+        keeps_gpus: whether the job has no slot, but no other job has had GPUs since it last had
+            one.
+    """
 
     job: JobKey
     weight: float
-    since_s: float = 0.0  # when it came
-    level_s: float = 0.0  # counts as used, so that it has no claim for the time before it came
-    ended_s: float = 0.0  # the time of its tasks that have ended
+    since_s: float = 0.0
+    level_s: float = 0.0
+    ended_s: float = 0.0
     waiting: deque[Assignment] = msgspec.field(default_factory=deque)
-    running: dict[Assignment, float] = msgspec.field(default_factory=dict)  # since when
-    ahead: set[Assignment] = msgspec.field(default_factory=set)  # neither waiting nor running
-    unreplaced: deque[float] = msgspec.field(default_factory=deque)  # when tasks have ended
-    slots: int = 0  # how many it should have
-    keeps_gpus: bool = False  # it has no slot, but no other job has had GPUs since it had one
+    running: dict[Assignment, float] = msgspec.field(default_factory=dict)
+    ahead: set[Assignment] = msgspec.field(default_factory=set)
+    unreplaced: deque[float] = msgspec.field(default_factory=deque)
+    slots: int = 0
+    keeps_gpus: bool = False
     first_turn_s: float = 0.0
     was_preempted: bool = False
 
@@ -60,15 +76,17 @@ class JobShare(msgspec.Struct, eq=False):
 
     @property
     def is_unserved(self) -> bool:
-        """Whether its first task still waits."""
+        """Whether the job is still waiting for its first task to start."""
         return bool(self.waiting) and not (self.running or self.ended_s or self.was_preempted)
 
     def set_first_turn(self, others: Sequence[JobShare], debt_s: float) -> None:
-        """Give a job that has just come its first turn, which is shorter beside higher weights.
+        """Set the length of a new job's first turn, which is shorter if other jobs have more
+        weight.
 
         Args:
-            debt_s: how far the new jobs before it have got ahead. It starts there, and has no first
-                turn if that is a turn or more. Otherwise small jobs could starve a long one.
+            debt_s: how far the preceding new jobs are ahead in used time. This job inherits their
+                lead, and gets no first turn if the lead is a full turn or more. Otherwise a series
+                of small jobs could starve a long one.
         """
         turn_s = _turns_s([self, *others])[0]
         self.level_s += min(max(0.0, debt_s), 2 * turn_s)
@@ -77,35 +95,39 @@ class JobShare(msgspec.Struct, eq=False):
             self.first_turn_s = max(FIRST_TURN_S_MIN, turn_s * self.weight / weight_max)
 
     def count_tasks(self, now_s: float) -> int:
-        """How many tasks it has here, with those that are expected in place of ended ones."""
+        """Count the job's tasks on this node, including expected replacements for finished
+        tasks."""
         wait_s = NEXT_GPU_TASK_S if self.job.gpus else NEXT_TASK_S
         while self.unreplaced and now_s - self.unreplaced[0] > wait_s:
             self.unreplaced.popleft()
         return len(self.waiting) + len(self.running) + len(self.ahead) + len(self.unreplaced)
 
     def is_new(self, now_s: float) -> bool:
-        """Whether it is in its first turn."""
+        """Return whether the job is still in its first turn."""
         return self.run_s(now_s) < self.first_turn_s
 
     def run_s(self, now_s: float) -> float:
-        """How long its tasks have run."""
+        """Return the total run time of the job's finished and running tasks."""
         return self.ended_s + sum(now_s - since_s for since_s in self.running.values())
 
     def used_s(self, now_s: float) -> float:
-        """How much time it has used, divided by its weight, for comparing it with others."""
+        """Return the job's used time divided by its weight, for comparison with other jobs."""
         return self.level_s + self.run_s(now_s) / self.weight
 
     def long_tasks(self, now_s: float) -> list[Assignment]:
-        """Its tasks that others do not wait for, the oldest first."""
+        """Return the job's tasks that have run for at least ``LONG_TASK_S``, oldest first."""
         return [task for task, since_s in self.running.items() if now_s - since_s >= LONG_TASK_S]
 
     def quotient(self, slots: int) -> float:
-        """The job with the lowest quotient gets the next slot. ``slots``: those that it has."""
+        """Return the job's Sainte-Laguë rank, given that it already has ``slots`` slots.
+
+        The job with the lowest value gets the next slot.
+        """
         return (slots + 0.5) / self.weight
 
 
 class _Precedence(IntEnum):
-    """The reasons for which a job gets a slot, the strongest first."""
+    """The reasons for giving a slot to a job, from highest to lowest priority."""
 
     NEW = 0
     BEHIND = 1
@@ -113,16 +135,16 @@ class _Precedence(IntEnum):
 
 
 _Claim = tuple[_Precedence, float, float, float]
-"""A job's claim to one more slot. The lowest one wins."""
+"""Sort key of a job's claim to one more slot. The lowest key wins."""
 
 
 def least_used_s(shares: Sequence[JobShare], now_s: float) -> float:
-    """The time of the job that has used least."""
+    """Return the lowest weighted used time among the jobs, or 0 if there are no jobs."""
     return min((share.used_s(now_s) for share in shares), default=0.0)
 
 
 def compete_for_gpus(shares: Sequence[JobShare]) -> bool:
-    """Whether several of the jobs need GPUs."""
+    """Return whether more than one of the jobs needs GPUs."""
     return sum(share.job.gpus > 0 for share in shares) > 1
 
 
@@ -132,8 +154,11 @@ def _turns_s(shares: Sequence[JobShare]) -> list[float]:
 
 
 def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
-    """Let no job be more than two turns behind those that wait for theirs. A new job starts level
-    with the one that has used least, which can be hours behind if it has few tasks."""
+    """Cap how far any job's used time can lag behind the waiting jobs, at two turns.
+
+    A new job starts at the lowest used time of all jobs. Without the cap, that could be hours
+    behind if one job has few tasks.
+    """
     passed_over = [share for share in shares if share.waiting and not share.slots]
     next_s = min((share.used_s(now_s) for share in passed_over), default=-math.inf)
     for share, turn_s in zip(shares, _turns_s(shares), strict=True):
@@ -141,8 +166,10 @@ def limit_lags(shares: Sequence[JobShare], now_s: float) -> None:
 
 
 def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: float) -> None:
-    """Set how many slots each job should have. Among equal claims, the previous division holds,
-    and then the order of the jobs."""
+    """Set ``slots`` on each share to the number of slots to which its job is entitled.
+
+    Ties are broken in favour of the previous allocation, and then by the order of the jobs.
+    """
     used_s = [share.used_s(now_s) for share in shares]
     most_s = max(used_s, default=0.0)
     turns_s = _turns_s(shares)
@@ -154,7 +181,8 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
         is_change = count >= max(share.slots, share.keeps_gpus)
         if not count:
             if share.is_new(now_s):
-                # Those that have hardly begun come first, in order; of the others, the latest.
+                # Jobs that have barely started come first, least run time first. Among the other
+                # new jobs, the most recent one wins.
                 run_s = min(share.run_s(now_s), FIRST_TURN_S_MIN)
                 age_s = now_s - share.since_s if run_s == FIRST_TURN_S_MIN else 0.0
                 return (_Precedence.NEW, run_s, age_s, is_change), index

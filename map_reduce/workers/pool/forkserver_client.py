@@ -1,24 +1,25 @@
 """Requests worker processes from a fork server.
 
-A new interpreter needs about 50 ms of processor time to import what a worker needs. A fork of one
-that has done so needs 2 ms, and shares its memory. So a pool starts one interpreter, the fork
-server, which only imports and then forks on request. It has one thread and never runs user code, so
-its forks are as good as new. Its own code is in ``workers/child/forkserver.py``.
+A new interpreter needs about 50 ms of CPU time to import the worker modules. Forking an interpreter
+that has already imported them takes 2 ms, and shares their memory. A pool therefore starts one
+interpreter, the fork server, which imports these modules and then forks on request. It has a single
+thread and never runs user code, so its forks are equivalent to new interpreters. Its code is in
+``workers/child/forkserver.py``.
 
-Each worker process has a *handle*: a socket between the fork server, its parent, and its slot. So
-slots never wait for one another::
+Each worker has a *handle*: a socket between its slot and its parent, the fork server. Because each
+slot has its own socket, slots never block one another::
 
-    pool ── fork, with the worker's descriptors ──▶ fork server      (one socket for all)
+    pool ── fork, with the worker's descriptors ──▶ fork server      (one shared socket)
     slot ◀── forked 4711 ── the worker, before it closes its copy    (the handle)
-    slot ◀── ended -9 ── fork server      it ended by itself, or was killed
-    slot ── kill ──▶ fork server          also by closing the handle
+    slot ◀── ended -9 ── fork server      the worker exited or was killed
+    slot ── kill ──▶ fork server          closing the handle has the same effect
 
-Only the fork server signals and reaps its workers, and it signals none that it has reaped. So it
-never uses a process id that the kernel has given to another process.
+Only the fork server signals and reaps its workers, and it never signals a worker after reaping it.
+It therefore cannot hit an unrelated process that has reused the pid.
 
-If the fork server ends, nothing hangs: the kernel closes the handles, and all descriptors on their
-way to it. Its workers continue, and end with their node or when their slot closes the handle. Only
-their exit status is unknown then.
+If the fork server exits, nothing hangs: the kernel closes the handles, along with any descriptors
+in transit. Its workers keep running, and exit with their node or when their slot releases them.
+Only their exit status is lost.
 """
 
 from __future__ import annotations
@@ -52,17 +53,18 @@ from map_reduce.workers.launch import LaunchSettings
 FORK_WAIT_S = 20.0
 
 IMPORT_WAIT_S = 600.0
-"""How long a process can take to start while its fork server still imports packages."""
+"""Start timeout for a worker whose fork server is still importing packages."""
 
 ERROR_BYTES_MAX = 2000
 
 
 class ForkServer:
-    """The node's handle of one fork server. Safe to use from many threads.
+    """The node's proxy for one fork server process. Thread-safe.
 
     Args:
-        packages: modules that it imports first.
-        variables: environment variables that it sets before; None: those of this process, all.
+        packages: the modules to preload.
+        variables: environment variables to set before preloading. None passes this process's
+            complete environment.
 
     Raises:
         OSError: the process cannot be started.
@@ -81,8 +83,8 @@ class ForkServer:
         if packages and variables is None:
             environment = {**os.environ, **environment}
         self.modules = dict.fromkeys(packages)
-        """Those that it was told to import, in that order."""
-        self._unanswered = 0  # requests to import more
+        """The modules that the server was asked to preload, as an ordered set."""
+        self._unanswered = 0  # number of IMPORT requests without a reply
         self._installed = installed_at() if packages else ()
         if prestarted is not None and not prestarted.matches(environment, as_user):
             prestarted.end()
@@ -91,30 +93,33 @@ class ForkServer:
         self._requests = self._process.requests
         self._lock = threading.Lock()
         self.users = 0
-        """How many of its worker processes are still in use. Its pool counts them."""
+        """Number of this server's workers that have not been released. The spawner maintains it."""
         self.spares: set[ForkedProcess] = set()
-        """Those of them that no job has taken."""
-        with contextlib.suppress(OSError):  # it has ended, and its status will show that
+        """This server's workers that no job has taken yet."""
+        # Sending fails if the server has already exited, which ``status`` reveals later.
+        with contextlib.suppress(OSError):
             encoded = msgspec.json.encode(variables or {}).decode()
             options = "\n".join(launch.arguments()), encoded, " ".join(packages)
             self._requests.send("\0".join(options).encode()[:OPTIONS_BYTES_MAX])
 
     def is_fresh(self) -> bool:
-        """Whether an interpreter started now would inherit the same state, and import the same
-        packages."""
+        """Return whether a new fork server would have the same inherited state and package
+        versions."""
         if self.modules and self._installed != installed_at():
             return False
         return self._process.origin == inherited_state()
 
     def has(self, names: Iterable[str]) -> bool:
-        """Whether it has preloaded these modules."""
+        """Return whether all of the given modules are on this server's preload list."""
         return all(name in self.modules for name in names)
 
     def import_more(self, names: Sequence[str]) -> None:
-        """Let it import these modules too. Meanwhile it neither forks nor supervises workers.
+        """Request more modules to be preloaded.
+
+        The server neither forks nor supervises its workers while it imports them.
 
         Raises:
-            OSError: the fork server has ended, or has too many requests.
+            OSError: the fork server has exited, or has too many pending requests.
         """
         with self._lock:
             self._requests.send(IMPORT + " ".join(names).encode())
@@ -123,7 +128,7 @@ class ForkServer:
 
     @property
     def is_importing(self) -> bool:
-        """Whether it still imports packages."""
+        """Whether the server is still preloading packages."""
         return bool(self.modules) and self.status is None and not self.is_serving
 
     @property
@@ -132,9 +137,10 @@ class ForkServer:
 
     @property
     def is_serving(self) -> bool:
-        """Whether it is ready to fork."""
+        """Whether the server has finished its imports and is ready to fork."""
         with self._lock:
-            with contextlib.suppress(OSError):  # it has not answered yet
+            # The socket is non-blocking, so recv raises if the server has not replied yet.
+            with contextlib.suppress(OSError):
                 if not self._process.last_message:
                     self._process.last_message = self._requests.recv(MESSAGE_BYTES_MAX)
                 while self._unanswered and self._requests.recv(MESSAGE_BYTES_MAX):
@@ -143,22 +149,22 @@ class ForkServer:
 
     @property
     def status(self) -> int | None:
-        """Its exit status if it has ended, else None."""
+        """The server's exit status, or None while it is running."""
         with self._lock:
             return self._process.process.poll()
 
     def await_end(self) -> bool:
-        """Wait for its end, which has begun. False if that takes too long."""
+        """Wait for a server that is already exiting. Return False on timeout."""
         with self._lock:
             return self._process.await_end()
 
     def fork(
         self, connection: int, lifeline: int, errors: int, with_pipelines: bool = False
     ) -> ForkedProcess:
-        """Request a worker process with these descriptors. It starts some time later.
+        """Request a worker with the given file descriptors. The fork happens asynchronously.
 
         Raises:
-            OSError: the fork server has ended, or has too many requests.
+            OSError: the fork server has exited, or has too many pending requests.
         """
         handle, server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with contextlib.ExitStack() as undo, contextlib.closing(server_end):
@@ -170,44 +176,49 @@ class ForkServer:
         return ForkedProcess(self, handle)
 
     def error_output(self) -> str:
-        """The end of its error output."""
+        """Return the tail of the fork server's error output."""
         errors = self._process.errors
         start = max(0, os.fstat(errors).st_size - ERROR_BYTES_MAX)
         data = os.pread(errors, ERROR_BYTES_MAX, start)
         return data.decode("utf-8", "replace").strip()
 
     def end(self) -> None:
-        """Kill and reap the fork server. All its workers must have been released."""
+        """Kill and reap the fork server. All its workers must have been released first."""
         with self._lock:
             self._process.end()
 
     def disown(self) -> None:
-        """Close the files that this process holds for it."""
+        """Close this process's file descriptors for the fork server, without killing it."""
         self._process.disown()
 
 
 def installed_at() -> tuple[int, ...]:
-    """When a package was last installed, updated or removed, in each folder that has some."""
-    from map_reduce.pickling.ownership import install_folders  # late: few jobs need packages
+    """Return the modification times of the folders that contain installed packages.
+
+    They change when a package is installed, updated or removed.
+    """
+    # Imported lazily, because few jobs preload packages.
+    from map_reduce.pickling.ownership import install_folders
 
     folders = sorted(filter(os.path.isdir, install_folders()))
     return tuple(os.stat(folder).st_mtime_ns for folder in folders)
 
 
 class ForkedProcess:
-    """A worker process requested from a fork server (a ``SpawnedProcess``). Used by one thread."""
+    """A ``SpawnedProcess`` that was requested from a fork server. Not thread-safe."""
 
     def __init__(self, fork_server: ForkServer, handle: socket.socket) -> None:
         self._fork_server = fork_server
         self.modules = fork_server.modules
-        """Those with which it begins."""
+        """The modules that are preloaded in this worker."""
         self._handle = handle
         handle.setblocking(False)
         self._requested_s = time.monotonic()
         self._pid = 0
         self._status: int | None = None
         self.oom_kill: tuple[int, ...] = ()
-        self._lost = False  # the fork server has ended, or has closed the handle
+        # True once the fork server has exited or closed the handle.
+        self._lost = False
 
     @property
     def pid(self) -> int:
@@ -221,8 +232,10 @@ class ForkedProcess:
     def note_ready(self) -> None:
         from map_reduce.system.processes.posix import signal_on_close
 
-        # The fork server can end while it has paused the worker (``workers/oom_guard.py``).
-        with contextlib.suppress(ProcessLookupError):  # the worker has just ended
+        # The OOM guard may have paused the worker (``workers/oom_guard.py``). Make the kernel
+        # resume it if the fork server exits. ProcessLookupError means that the worker has just
+        # exited.
+        with contextlib.suppress(ProcessLookupError):
             signal_on_close(self._handle.fileno(), signal.SIGCONT, -self.pid)
 
     @property
@@ -231,7 +244,7 @@ class ForkedProcess:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the fork server has not forked it for too long, even if it still runs."""
+        """Whether the fork request has timed out, which can happen even if the server is alive."""
         wait_s = IMPORT_WAIT_S if self._fork_server.is_importing else FORK_WAIT_S
         return not self.pid and time.monotonic() - self._requested_s > wait_s
 
@@ -240,12 +253,13 @@ class ForkedProcess:
         return self._status is not None
 
     def kill(self) -> None:
-        with contextlib.suppress(OSError):  # the worker or the fork server has ended
+        # The worker or the fork server may have exited already.
+        with contextlib.suppress(OSError):
             self._handle.send(KILL)
 
     def reap(self, within_s: float) -> int | None:
-        # A fork server that is not ready yet will find the handle closed and fork nothing. It says
-        # that it is ready before it looks, and "kill" was sent before this question.
+        # There is no need to wait for a server that is not ready yet. It sends SERVING before it
+        # reads any request, and KILL was sent before this check, so it will skip the fork.
         if self._fork_server.is_serving:
             self._await_end(within_s)
         return self._status
@@ -265,13 +279,14 @@ class ForkedProcess:
             self._read_messages()
 
     def _read_messages(self) -> None:
-        """Read the fork server's messages about this worker."""
+        """Process the pending messages on this worker's handle."""
         while not self._lost:
             try:
                 message = self._handle.recv(MESSAGE_BYTES_MAX)
             except BlockingIOError:
                 return
-            except OSError:  # closed at either end
+            except OSError:
+                # One of the two sides has closed the handle.
                 message = b""
             if message.startswith(FORKED):
                 self._pid = int(message[1:])

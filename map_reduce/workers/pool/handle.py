@@ -1,4 +1,4 @@
-"""Connects a node with one of its worker processes."""
+"""The node's side of the connection to one worker process."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from map_reduce.workers.process import until_hangup
 log = logging.getLogger(__name__)
 
 SET_UP_GRACE_S = 2.0
-"""A process gets this long to report by itself, with a traceback, that a set-up is overdue."""
+"""Grace period in which a worker can report a set-up timeout itself, with a traceback."""
 
 END_WAIT_S = 0.5
 REAP_WAIT_S = 5.0
@@ -47,7 +47,7 @@ UNKNOWN_EXIT = "ended; its exit status is unknown, because its parent process al
 
 
 class WorkerHandle:
-    """The node's handle of one worker process.
+    """Starts a worker process, exchanges messages with it, and terminates it.
 
     Args:
         imports, is_spare: see :meth:`WorkerSpawner.start`.
@@ -60,32 +60,34 @@ class WorkerHandle:
         self, spawner: WorkerSpawner, imports: bytes | None = b"", *, is_spare: bool = False
     ) -> None:
         self.job: JobKey | None = None
-        """The job whose functions it runs: that of its first attempt."""
+        """The job to which the worker is dedicated, which its first attempt determines."""
         self.job_is_over = False
-        """Whether that job is over. Guarded by the pool's lock."""
+        """Whether the worker's job has finished. Guarded by the pool's lock."""
         self.number = 0
-        """Once it has a job, the lowest number from 1 that no other living worker had then."""
+        """The worker's number: the lowest unused positive integer when it was assigned to its job.
+        """
         self.threads = 0
         self.gpus: tuple[str, ...] = ()
         self.holds_values = False
-        """Whether a ``per_worker`` function was called in it."""
+        """Whether the worker has called a ``per_worker`` function."""
         self.set_ups: dict[int, tuple[float, SetUpBegan]] = {}
-        """The calls of such functions that are under way, each with its deadline."""
+        """The ``per_worker`` set-ups in progress, each with its deadline."""
         self.set_up_ended_s = 0.0
         self._needs_clean_up = False
         self.pass_on_rest: Callable[[], None] = lambda: None
-        """Called when it has ended, while ``output`` can still be read."""
+        """Callback that forwards the remaining output after the worker exits, before files close.
+        """
         self.idle_since_s = 0.0
         self.ready = False
         self.attempts = 0
         self.was_fast = False  # whether the last attempt was short
         self.recalling = False
-        """Whether it was asked to give back an attempt, and its answer has not been read."""
+        """Whether a ``Recall`` was sent and its reply has not been processed yet."""
         self.inbox: deque[FromWorker] = deque()
         self.closed = False
-        """Whether the process has closed its end of the connection. It has ended, or is lost."""
+        """Whether the worker has closed its connection, because it has exited or is unusable."""
         self.killed = False
-        """Whether another party has killed it: the kernel, when memory ran out, or a user."""
+        """Whether the worker was killed externally, by the OOM killer or by a user."""
         self._spawner = spawner
         self._folder: Path | None = None
         self._fault = ""
@@ -111,32 +113,37 @@ class WorkerHandle:
 
     @property
     def pid(self) -> int:
-        """The process id; 0 if it has none yet."""
+        """The process id, or 0 if the process has not started yet."""
         return self._process.pid
 
     @property
     def awaits_packages(self) -> bool:
-        """Whether it starts only when packages are imported."""
+        """Whether the worker's start is waiting for packages to be preloaded."""
         return self._process.awaits_packages
 
     def would_delay(self, job: JobKey) -> bool:
-        """Whether a new interpreter would be ready sooner for the job: this one is still importing
-        packages, of which the job names none."""
+        """Return whether a new interpreter would be ready for the job sooner than this worker.
+
+        That is the case if this worker is still preloading packages, and the job needs none of
+        them.
+        """
         process = self._process
         if not isinstance(process, InterpreterProcess) or not process.packages:
             return False
         return self.is_alive() and not self.ready and not process.has_any(job.imports)
 
     def is_fresh_for(self, job: JobKey) -> bool:
-        """Whether a process started now for the job would inherit the same state."""
+        """Return whether a new worker for the job would inherit the same state as this one did."""
         return self._spawner.is_fresh(self._process, job)
 
     def belongs_to(self, job_id: str) -> bool:
         return self.job is not None and self.job.job_id == job_id
 
     def folder_for(self, task: Assignment) -> Path:
-        """The process's own folder, named by its first attempt. Creating a folder for each attempt
-        would take longer than a small attempt itself."""
+        """Return the worker's private folder, creating it for the worker's first attempt.
+
+        Later attempts reuse the folder, because creating one takes longer than a small attempt.
+        """
         if self._folder is None:
             launch = self._spawner.launch
             launch.restore_scratch()
@@ -150,10 +157,11 @@ class WorkerHandle:
         return self._folder
 
     def send(self, message: ToWorker) -> None:
-        """Send as much as possible at once. :meth:`pump` sends the rest.
+        """Queue a message, and send as much as possible without blocking. :meth:`pump` sends the
+        rest.
 
         Raises:
-            ProtocolError: the message is too long.
+            ProtocolError: the message is too large.
         """
         self._outgoing += encode_frame(message)
         self.recalling = self.recalling or isinstance(message, Recall)
@@ -161,16 +169,15 @@ class WorkerHandle:
 
     @property
     def sending(self) -> bool:
-        """Whether a part of the messages still waits for room in the socket."""
+        """Whether outgoing data is still waiting for the socket to become writable."""
         return bool(self._outgoing)
 
     def pump(self) -> bool:
-        """Send and receive as much as possible without waiting. Returns whether anything was
-        received.
+        """Send and receive without blocking, and return whether anything was received.
 
-        Messages are added to ``inbox``, except those that only set attributes or are logged, and
-        Imported, which is for the next fork server. If a process sends an invalid message, it is
-        treated as if it had closed its connection.
+        Messages about the worker's own state are handled here, and ``Imported`` is passed to the
+        spawner. All other messages are appended to ``inbox``. A worker that sends an invalid
+        message is treated as if it had closed its connection.
         """
         self._send_more()
         try:
@@ -210,18 +217,19 @@ class WorkerHandle:
 
     @property
     def needs_clean_up(self) -> bool:
-        """Whether it must be asked to clean up before it is killed."""
+        """Whether the worker must clean up its ``per_worker`` values before it is killed."""
         return self._needs_clean_up and not self.closed
 
     def begin_clean_up(self) -> None:
-        """Ask the process to clean up and end. :meth:`end` must still be called."""
+        """Request that the worker clean up and exit. :meth:`end` must still be called."""
         self.send(CleanUp())
 
     def is_alive(self) -> bool:
-        """Whether an idle process can still take an attempt, as far as is known."""
+        """Return whether an idle worker is still connected, and discard its pending messages."""
         while not self.closed and self.pump():
             pass
-        while self.inbox:  # at most the answer to a question during its last attempt
+        # The only message to expect is the reply to a Recall from the worker's last attempt.
+        while self.inbox:
             if isinstance(self.inbox.popleft(), Recalled):
                 self.recalling = False
         return not self.closed
@@ -233,18 +241,19 @@ class WorkerHandle:
         except BlockingIOError:
             return
         except ConnectionError:
-            # Its last messages still have to be received, and then its end.
+            # Do not mark the connection as closed yet: the worker's last messages must still be
+            # read.
             self._outgoing.clear()
 
     def kill(self) -> None:
-        """Kill the process and its group. :meth:`end` must still be called."""
+        """Kill the worker and its process group. :meth:`end` must still be called."""
         self._process.kill()
 
     def end(self) -> str:
-        """Kill and reap the process and its group, delete its attempts' files, and close its
+        """Kill and reap the worker and its process group, delete its files, and close its
         descriptors.
 
-        Returns how it has ended, in words.
+        Returns a human-readable description of how the worker exited.
         """
         process = self._process
         by_itself = self.closed and process.has_ended(END_WAIT_S)
@@ -273,13 +282,16 @@ class WorkerHandle:
         return self._fault or "stopped by its node"
 
     def _await_hangup(self) -> None:
-        """Wait until the process closes its end of the connection, as its exit is not reported."""
-        with contextlib.suppress(OSError):  # also if it takes too long
+        """Wait for the worker's socket to close, as a substitute for its missing exit status."""
+        # This also suppresses the TimeoutError.
+        with contextlib.suppress(OSError):
             deque(until_hangup(self.socket, END_WAIT_S), maxlen=0)
 
     def disown(self) -> None:
-        """In a forked copy of this process: close all connections to the worker process. If it
-        still runs when its node has ended, it then kills itself."""
+        """Close the inherited connections to the worker. Call in a forked child of the node.
+
+        Otherwise the child would keep them open, and the worker would not exit when the node does.
+        """
         self.socket.close()
         self._lifeline.close()
         os.close(self._output_file)
@@ -287,7 +299,7 @@ class WorkerHandle:
         self._process.close()
 
     def startup_output(self) -> str:
-        """Return the end of the output that the process wrote before it was ready."""
+        """Return the tail of the output that the worker wrote before it became ready."""
         start = max(0, os.fstat(self._output_file).st_size - ERROR_BYTES_MAX)
         data = processes.read_output(self._output_file, ERROR_BYTES_MAX, start)
         return data.decode("utf-8", "replace").strip()

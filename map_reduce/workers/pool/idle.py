@@ -1,22 +1,23 @@
-"""Keeps the worker processes that have no attempt at present.
+"""Manages the worker processes that are not currently running an attempt.
 
-A process belongs to one thread at a time: that of its slot, or while it is idle, that of this
-module. It is handed over with the pool's lock held.
+A worker is owned by one thread at a time: its slot's thread, or this module's background thread
+while it is idle. Ownership is transferred with the pool's lock held.
 
-A worker process belongs to one job. So changes that a job's functions make in their process (a
-class attribute, an imported module, the decimal context, a signal handler) reach no other job, and
-need not be undone. There are three kinds of idle processes::
+Each worker is dedicated to one job. Changes that a job's functions make to their process, such as
+class attributes, imported modules, the decimal context or signal handlers, therefore cannot affect
+other jobs and need not be undone. An idle worker is in one of three states::
 
-    spare      started in advance and ready, for new jobs
-    of a job   has loaded a job's functions, and gets its next attempts
-    retiring   will be ended: its job is over, or it must not be used again
+    spare      started in advance, and available to any new job
+    assigned   has loaded a job's functions, and waits for that job's next attempt
+    retiring   about to be terminated, because its job has finished or it must not be reused
 
-A slot takes a process when it gets an attempt of another job, and returns it when it has no more
-attempts of that job. A thread of this module starts and ends processes, so no slot waits for that.
-Only if memory is nearly used up, a slot ends processes that have no work before it starts another.
+A slot acquires a worker when it switches to another job, and releases the worker when it has no
+more attempts for that job. The background thread starts spares and terminates retiring workers, so
+that slots do not wait for either. A slot terminates idle workers itself only if memory is nearly
+exhausted and it has to start a new one.
 
-A process that holds values of ``per_worker`` functions is expensive to replace. It waits longer for
-its job, is ended only if another job needs its memory or its GPUs, and can clean up first.
+A worker that holds ``per_worker`` values is expensive to replace. It has a longer idle timeout, is
+evicted only if another job needs its memory or GPUs, and gets time to clean up first.
 """
 
 from __future__ import annotations
@@ -40,48 +41,65 @@ from map_reduce.workers.pool.spawner import WorkerSpawner
 log = logging.getLogger(__name__)
 
 ASSIGNED_PER_SLOT_MAX = 8
-"""For each slot, how many processes can wait for more attempts of their jobs. The one that has
-waited longest is ended first."""
+"""Maximum number of idle workers per slot that stay assigned to their jobs.
+
+The worker that has been idle longest is terminated first.
+"""
 
 ASSIGNED_SMALL_NODE_MAX = 96
-"""A node with few slots keeps up to this many, so that dozens of long jobs can take turns."""
+"""Limit on assigned idle workers for nodes with few slots. Lets dozens of long jobs take turns."""
 
 DESCRIPTORS_PER_IDLE_PROCESS = 20
-"""A process needs five of its node's descriptors, and idle ones can use a quarter of them."""
+"""File descriptors to budget per idle worker.
+
+A worker needs five descriptors in the node, and idle workers can use a quarter of the node's limit.
+"""
 
 MEMORY_CHECK_S = 0.2
-"""How often to check, while processes wait for attempts of their jobs, whether there is enough
-memory left for them."""
+"""Interval between checks of the free memory while there are assigned idle workers."""
 
 IDLE_S_MAX = 60.0
-"""How long a process waits for its job. The job may be over without this node knowing it."""
+"""Idle timeout of an assigned worker. Its job may have finished without this node being told."""
 
 HOLDING_IDLE_S_MAX = 3600.0
-"""The same for a process that holds values of ``per_worker`` functions."""
+"""Idle timeout of a worker that holds ``per_worker`` values."""
 
 CLEAN_UP_CHECK_S = 0.005
-"""How often to check whether processes that clean up have ended."""
+"""Interval at which to check whether workers have finished cleaning up."""
 
 FORKED_SPARES_MAX = 2
-"""Small work needs no more processes, and large work does not notice the time that forks take."""
+"""Maximum number of spare workers if workers are forked.
+
+Small jobs need no more than this, and for large jobs the cost of forking is negligible.
+"""
 
 REFILL_DELAY_S = 0.05
-"""After a spare process was taken, the next one is started this much later. So the job has the
-processors for itself, and a short script is over by then."""
+"""Delay between taking a spare worker and starting its replacement.
+
+The delay leaves the processors to the job, and a short script exits before it expires.
+"""
 
 BURST_S = 1.0
-"""If two are taken within this time, more jobs will probably follow: the next starts at once. But
-not while several slots are at work and none is free: it would only slow them down."""
+"""If two spares are taken within this time, the next spare is started without delay.
+
+More jobs are then likely to follow. The exception is a node with several slots that are all busy,
+where starting a worker would only slow them down.
+"""
 
 SHORT_REFILL_DELAY_S = 0.005
-"""After a slot has returned a process, the next one is started this much later. The client has its
-answer by then, and a script may be over. If several slots were at work and none was free, the pause
-is ``REFILL_DELAY_S``: their job probably has more for them."""
+"""Delay between a slot releasing its worker and the start of the next spare.
+
+By then the client has its result, and a script may have exited. If the node has several slots and
+all were busy, ``REFILL_DELAY_S`` applies instead, because their job probably has more tasks.
+"""
 
 
 def idle_processes_max(slots: int) -> int:
-    """How many processes can wait for more attempts of their jobs. This raises the limit of open
-    files if it is too low for the slots, as the 256 of macOS are."""
+    """Return the maximum number of idle workers that can stay assigned to their jobs.
+
+    As a side effect, raise the open-files limit if it is too low for ``slots``, as the macOS
+    default of 256 is.
+    """
     wanted = ASSIGNED_PER_SLOT_MAX * slots
     raise_open_files_limit(min(OPEN_FILES_MAX, wanted * DESCRIPTORS_PER_IDLE_PROCESS))
     descriptors, _ = open_files_limits()
@@ -90,16 +108,17 @@ def idle_processes_max(slots: int) -> int:
 
 
 class IdleWorkers:
-    """The worker processes without an attempt. Call methods with the pool's lock held, unless they
-    say otherwise.
+    """Starts, holds and terminates a pool's idle workers.
+
+    Call all methods with the pool's lock held, unless their docstring says otherwise.
 
     Args:
         lock: the pool's lock.
-        slots: how many processes can run attempts at the same time.
-        spares: how many processes to have ready from the start. Later there are as many as were in
-            use at the same time, but only a few if they are forks.
-        gpus: those of the node.
-        holding_idle_s_max: how long a process with values waits for its job.
+        slots: the maximum number of concurrent attempts.
+        spares: the initial number of spare workers. It grows to the peak number of workers in use,
+            but stays small if workers are forked.
+        gpus: the node's GPUs.
+        holding_idle_s_max: the idle timeout for workers that hold ``per_worker`` values.
     """
 
     def __init__(
@@ -114,22 +133,24 @@ class IdleWorkers:
     ) -> None:
         self._spawner = spawner
         self._changed = threading.Condition(lock)
-        self._arrived = threading.Condition(lock)  # a spare one has come, or will not come
+        # Notified when a spare is added, when starting spares stops, or when a reservation is
+        # released.
+        self._arrived = threading.Condition(lock)
         self._slots = slots
         self._assigned_max = idle_processes_max(slots)
         self._spares: list[WorkerHandle] = []
-        self._assigned: list[WorkerHandle] = []  # sorted: the longest wait first
+        self._assigned: list[WorkerHandle] = []  # longest idle first
         self._retiring: list[WorkerHandle] = []
-        self._cleaning: dict[WorkerHandle, float] = {}  # with their deadlines
+        self._cleaning: dict[WorkerHandle, float] = {}  # worker -> clean-up deadline
         self._shares = WorkerShares(slots, gpus)
         self._share_of: dict[WorkerHandle, WorkerShare] = {}
-        self._numbers: set[int] = set()  # of the living processes that have a job
+        self._numbers: set[int] = set()  # numbers of the live workers that have a job
         self._holding_idle_s_max = holding_idle_s_max
         self._in_use: set[WorkerHandle] = set()
         self._spares_wanted = spares
-        self._spares_starting = 0  # spare ones that the thread is about to start
-        self._refill_s = 0.0  # when to start spare ones if some are missing
-        self._taken_s = -math.inf  # when the last spare one was taken
+        self._spares_starting = 0  # spares that the background thread is about to start
+        self._refill_s = 0.0  # when to start any missing spares
+        self._taken_s = -math.inf  # when a spare was last taken
         self._closing = False
         self._thread = threading.Thread(
             target=self._run, name="map-reduce-idle-workers", daemon=True
@@ -137,8 +158,10 @@ class IdleWorkers:
         self._thread.start()
 
     def take(self, job: JobKey) -> WorkerHandle | None:
-        """Take a process for an attempt of this job: one of the job's own, else a spare one, else
-        None. A spare one may still be starting, or have failed to start."""
+        """Take one of the job's idle workers, or else a spare. Return None if neither is available.
+
+        A spare may still be starting, or may have failed to start.
+        """
         worker = self._take_assigned(job)
         if worker is None and not (job.is_limited or self._spawner.has_packages(job.imports)):
             worker = self._take_spare(job)
@@ -147,8 +170,10 @@ class IdleWorkers:
         return worker
 
     def start(self, job: JobKey) -> WorkerHandle:
-        """Start a process for an attempt of this job, or take one that is being started: another
-        would have to wait for it. Call without the lock.
+        """Start a worker for the job. Call without the lock.
+
+        If a spare is currently being started, take that instead, since a new worker would queue
+        behind it.
 
         Raises:
             OSError: the process cannot be started.
@@ -166,8 +191,10 @@ class IdleWorkers:
         return worker
 
     def _start_limited(self, job: JobKey) -> WorkerHandle:
-        """Start a process with a share of its own, as soon as those that are in its way have ended.
-        The queue has made sure that these run no attempts."""
+        """Start a worker with reserved resources, once the workers that hold them have exited.
+
+        The queue guarantees that those workers are idle.
+        """
         with self._arrived:
             while (share := self._shares.take(job)) is None:
                 if (worker := self.take(job)) is not None:
@@ -177,7 +204,8 @@ class IdleWorkers:
                 self._arrived.wait(MEMORY_CHECK_S)
         try:
             self._free_memory(job)
-            worker = WorkerHandle(self._spawner, None)  # packages read their limits on import
+            # Do not preload packages, because they read their resource limits at import time.
+            worker = WorkerHandle(self._spawner, None)
         except BaseException:
             with self._changed:
                 self._shares.give_back(share)
@@ -188,7 +216,7 @@ class IdleWorkers:
         return worker
 
     def _free_place(self, job: JobKey) -> None:
-        """Retire an idle process that has other functions of this job, if it is at its limit."""
+        """If the job is at its worker limit, retire an idle worker that has its other functions."""
         own = [worker for worker in self._assigned if worker.belongs_to(job.job_id)]
         busy = sum(worker.belongs_to(job.job_id) for worker in self._in_use)
         ending = self._share_of.keys() - self._in_use - {*own}
@@ -197,7 +225,7 @@ class IdleWorkers:
             self._retire(own[0])
 
     def _free_gpus(self, job: JobKey) -> None:
-        """Retire idle processes of other jobs, until enough GPUs will be free for this one."""
+        """Retire other jobs' idle workers until enough GPUs will be free for this job."""
         ending = self._share_of.keys() - self._in_use - {*self._assigned}
         expected = len(self._shares.free_gpus()) + sum(len(worker.gpus) for worker in ending)
         for worker in [worker for worker in self._assigned if worker.gpus]:
@@ -211,19 +239,22 @@ class IdleWorkers:
         self._changed.notify()
 
     def free_share(self, worker: WorkerHandle) -> None:
-        """Note that a process is reaped, so that another can take its place, number and GPUs."""
+        """Release a reaped worker's number, its GPUs, and its part of the job's worker limit."""
         self._numbers.discard(worker.number)
         if (share := self._share_of.pop(worker, None)) is not None:
             self._shares.give_back(share)
             self._arrived.notify_all()
 
     def give_back(self, worker: WorkerHandle) -> None:
-        """Take a process back that has no attempt at present. Its job may have more."""
+        """Add a worker that a slot has released to the idle list, or retire it if its job is
+        over."""
         if worker.job_is_over:
             self.discard(worker)
             return
         if self._assigned and self._refill_s == math.inf:
-            self._in_use.discard(worker)  # the thread has nothing to start, and looks again soon
+            # Do not wake the background thread. It has no spares to start, and wakes up soon
+            # anyway.
+            self._in_use.discard(worker)
         else:
             self.has_ended(worker)
         worker.idle_since_s = time.monotonic()
@@ -232,19 +263,19 @@ class IdleWorkers:
             self._retire(min(self._assigned, key=lambda waiting: waiting.holds_values))
 
     def discard(self, worker: WorkerHandle) -> None:
-        """Take a process back that must not be used again."""
+        """Retire a worker that must not be reused."""
         self.has_ended(worker)
         self._retiring.append(worker)
 
     def has_ended(self, worker: WorkerHandle) -> None:
-        """Note that a slot has no process any more."""
+        """Record that a slot no longer uses the worker, and schedule the start of new spares."""
         pause_s = REFILL_DELAY_S if self._is_full() else SHORT_REFILL_DELAY_S
         self._in_use.discard(worker)
         self._refill_s = max(self._refill_s, time.monotonic() + pause_s)
         self._changed.notify()
 
     def expect(self, processes: int) -> None:
-        """Prepare for this many processes in use soon."""
+        """Start spares now, because ``processes`` workers will be needed soon."""
         self._want_spares(processes)
         self._refill_s = 0.0
         self._changed.notify()
@@ -255,7 +286,8 @@ class IdleWorkers:
         self._spares_wanted = max(self._spares_wanted, processes)
 
     def end_job(self, job_id: str) -> None:
-        """End the processes of a job that is over. Those in use end when they are given back."""
+        """Terminate a finished job's workers. Busy workers are terminated when they are
+        released."""
         for worker in self._in_use:
             worker.job_is_over = worker.job_is_over or worker.belongs_to(job_id)
         over = [worker for worker in self._assigned if worker.belongs_to(job_id)]
@@ -265,15 +297,18 @@ class IdleWorkers:
             self._changed.notify()
 
     def close(self) -> None:
-        """End all waiting processes, and the thread. Call without the lock."""
+        """Terminate all idle workers, and stop the background thread. Call without the lock."""
         with self._changed:
             self._closing = True
             self._changed.notify()
         self._thread.join()
 
     def disown(self) -> None:
-        """Release the processes in a forked copy of this process. Another thread may have held the
-        lock."""
+        """Close the inherited connections to all workers. Call in a forked child of the node.
+
+        This does not take the lock, because another thread may have held it at the time of the
+        fork.
+        """
         for worker in (
             *self._spares,
             *self._assigned,
@@ -294,7 +329,8 @@ class IdleWorkers:
         return None
 
     def _take_spare(self, job: JobKey) -> WorkerHandle | None:
-        for worker in [*self._spares]:  # the first is most likely to be ready
+        # Try the oldest spare first, because it is the most likely to be ready.
+        for worker in [*self._spares]:
             if worker.would_delay(job):
                 continue
             self._spares.remove(worker)
@@ -327,9 +363,11 @@ class IdleWorkers:
         return CgroupMemory()
 
     def _free_memory(self, for_job: JobKey | None = None) -> None:
-        """While little memory is left, end processes without work: those that wait for their jobs
-        first, the longest wait before others. Those with values come last, and only make room for
-        a job that needs a process. Call without the lock."""
+        """Terminate idle workers for as long as memory is tight. Call without the lock.
+
+        Assigned workers are terminated first, longest idle first, and then spares. Workers that
+        hold ``per_worker`` values come last, and are terminated only to make space for ``for_job``.
+        """
         while (self._assigned or self._spares) and is_memory_tight(self._room):
             with self._changed:
                 waiting = [worker for worker in self._assigned if not worker.holds_values]
@@ -347,14 +385,17 @@ class IdleWorkers:
             self._end(worker)
 
     def _end(self, worker: WorkerHandle) -> None:
-        """Call without the lock."""
+        """Kill and reap a worker, and release its resources. Call without the lock."""
         worker.end()
         with self._changed:
             self.free_share(worker)
 
     def _has_idled(self) -> bool:
-        """Whether a process has waited for its job for a moment. Looking at the memory takes
-        longer than a short script has left then."""
+        """Return whether any assigned worker has been idle for at least ``MEMORY_CHECK_S``.
+
+        Memory is not measured before then, because a short script would exit in less time than the
+        measurement takes.
+        """
         waiting = self._assigned[:1]
         return bool(waiting) and time.monotonic() - waiting[0].idle_since_s >= MEMORY_CHECK_S
 
@@ -384,7 +425,8 @@ class IdleWorkers:
                 self._end(worker)
 
     def _let_clean_up(self, retiring: list[WorkerHandle]) -> list[WorkerHandle]:
-        """Ask those that need it to clean up. Returns the processes that can be killed now."""
+        """Start the clean-up of retiring workers that need it. Return those that can be killed
+        now."""
         now_s = time.monotonic()
         done = []
         for worker in retiring:
@@ -408,7 +450,7 @@ class IdleWorkers:
         return done
 
     def _pause_s(self) -> float | None:
-        """Seconds until there is something to do; None: until another thread notifies this one."""
+        """Return how long the background thread can sleep, or None to sleep until notified."""
         if self._cleaning:
             return CLEAN_UP_CHECK_S
         until_s = min([self._refill_at_s(), *map(self._idle_until_s, self._assigned)])
@@ -418,16 +460,19 @@ class IdleWorkers:
         return None if pause_s == math.inf else pause_s
 
     def _refill_at_s(self) -> float:
-        """When to start spare processes if some are missing. New interpreters start even while all
-        slots are at work, or the next job would wait for them."""
+        """Return the time at which to start any missing spares.
+
+        Forks are postponed while all slots are busy. New interpreters are not, because the next job
+        would have to wait for their slow start.
+        """
         return math.inf if self._is_full() and not self._spawner.is_slow else self._refill_s
 
     def _is_full(self) -> bool:
-        """Whether several slots are at work, and none is free."""
+        """Return whether all slots, and at least two, are busy."""
         return len(self._in_use) >= max(2, self._slots)
 
     def _idle_until_s(self, worker: WorkerHandle) -> float:
-        """When the process will have waited too long for its job."""
+        """Return the time at which the worker's idle timeout expires."""
         return worker.idle_since_s + (
             self._holding_idle_s_max if worker.holds_values else IDLE_S_MAX
         )
@@ -451,7 +496,8 @@ class IdleWorkers:
                 return
             try:
                 worker = WorkerHandle(self._spawner, is_spare=True)
-            except OSError as error:  # an attempt that cannot start one reports it
+            except OSError as error:
+                # If the problem persists, the next attempt that needs a worker reports it.
                 log.info("no spare worker process could be started: %s", error)
                 return
             with self._arrived:

@@ -1,4 +1,4 @@
-"""Runs a worker process in a new interpreter, if there can be no fork server."""
+"""Runs a worker in a new interpreter, for pools that cannot use a fork server."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from map_reduce.workers.pool.forkserver_client import installed_at
 
 
 class InterpreterProcess:
-    """A worker process with its own interpreter.
+    """A worker process that runs in its own interpreter instead of being forked.
 
     Args:
-        packages: modules that it imports before it is ready.
+        packages: the modules that the worker preloads before it reports that it is ready.
 
     Raises:
         OSError: the process cannot be started.
@@ -39,7 +39,9 @@ class InterpreterProcess:
         self._origin = inherited_state()
         self._installed = installed_at() if packages else ()
         environment = launch.environment()
-        if packages:  # only a script's workers have some, and these get all its variables
+        # Only an embedded node's workers preload packages, and they get the script's complete
+        # environment anyway.
+        if packages:
             environment = {**os.environ, **environment}
         arguments = [*boot_arguments("worker"), " ".join(packages), *launch.arguments()]
         self._child = ChildProcess(
@@ -48,15 +50,15 @@ class InterpreterProcess:
 
     @property
     def has_failed(self) -> bool:
-        """Whether it has ended while it imported packages."""
+        """Whether the worker exited while it was preloading packages."""
         return self.awaits_packages and self._child.has_ended()
 
     def has_any(self, imports: bytes) -> bool:
-        """Whether it imports one of the packages that a job names."""
+        """Return whether the worker preloads any of the packages listed in a job's ``imports``."""
         return any(name in self.packages for name in imports.decode().split())
 
     def is_fresh(self) -> bool:
-        """Whether an interpreter started now would inherit the same state."""
+        """Return whether a new interpreter would inherit the same state as this one did."""
         if self.packages and self._installed != installed_at():
             return False
         return self._origin == inherited_state()
@@ -69,7 +71,7 @@ class InterpreterProcess:
         self.awaits_packages = False
 
     def has_ended(self, within_s: float) -> bool:
-        """Whether the process ends within this time. It is not reaped."""
+        """Return whether the process exits within ``within_s`` seconds. Does not reap it."""
         deadline_s = time.monotonic() + within_s
         while not self._child.has_ended():
             if time.monotonic() > deadline_s:
@@ -78,7 +80,8 @@ class InterpreterProcess:
         return True
 
     def kill(self) -> None:
-        with self._reaping:  # until then, its number belongs to it and its group
+        # The lock prevents a concurrent reap, after which the pid could be reused.
+        with self._reaping:
             self._child.kill()
 
     def signal(self, number: int) -> None:
@@ -90,8 +93,8 @@ class InterpreterProcess:
         self.kill()
 
     def reap(self, within_s: float) -> int | None:
-        # A process that the kernel cannot end now (it waits for a dead file server) is left alone;
-        # subprocess reaps it later.
+        # Abandon a process that is stuck in the kernel, for example on an unresponsive file server.
+        # The subprocess module reaps it later.
         if not self.has_ended(within_s):
             return None
         with self._reaping:

@@ -1,5 +1,4 @@
-"""Reads the printed lines of a worker process from the files that ``workers/capture.py``
-describes."""
+"""Reads a worker's printed lines from its output files. ``workers/capture.py`` has the format."""
 
 from __future__ import annotations
 
@@ -33,26 +32,26 @@ from map_reduce.workers.capture import (
 CHUNK_BYTES = 1 << 20
 
 LINE_BYTES_MAX = 16 << 20
-"""A longer line is passed on in several parts."""
+"""Maximum number of bytes to buffer for one line. A longer line is forwarded in several parts."""
 
 FREED_BYTES = 64 << 20
-"""After this much was read, its space on the disk is freed."""
+"""Amount of output to read before its disk space is released."""
 
 _RUNS = itertools.count()
 
 
 class _Stream:
-    """The file of one stream, and how far it was read."""
+    """The file behind stdout or stderr, with the current read offset."""
 
     def __init__(self, file: int, is_output: bool) -> None:
         self.file = file
         self.is_output = is_output
         self.position = 0
-        self.incomplete = bytearray()  # the last line
+        self.incomplete = bytearray()  # the last line, until its newline is read
         self._freed = 0
 
     def chunks(self, end: int) -> Iterator[bytes]:
-        """Read up to this position, or to the end of the file."""
+        """Yield the data up to offset ``end``, or up to the end of the file if that comes first."""
         while self.position < end:
             data = read_output(self.file, min(CHUNK_BYTES, end - self.position), self.position)
             if not data:
@@ -65,10 +64,11 @@ class _Stream:
 
 
 class OutputReader:
-    """Reads one process's output line by line. Used by one thread at a time.
+    """Reads one worker's output line by line. Not thread-safe.
 
     Args:
-        stderr: the descriptor of the file with the marks; its owner closes it.
+        stderr: the descriptor of the standard error file, which contains the marks. The caller
+            closes it.
     """
 
     def __init__(self, stderr: int) -> None:
@@ -77,33 +77,36 @@ class OutputReader:
         self._loading = False
         self._place = 0
         self._run = next(_RUNS)
-        self._record = bytearray()  # what was read of a log record
-        self._record_bytes = 0  # its whole length; 0 outside of records
-        self._piece: dict[AttemptId, int] = {}  # the first record of the latest piece
+        self._record = bytearray()  # the part of the current log record that has been read
+        self._record_bytes = 0  # total length of the current log record, or 0 if there is none
+        self._piece: dict[AttemptId, int] = {}  # first record of the latest partial output
 
     def create_stdout(self, folder: Path) -> None:
-        """Create the file for standard output. Raises OSError."""
+        """Create the standard output file. Raises OSError on failure."""
         file = create_output(stdout_path(folder))
         self._stdout = _Stream(file, is_output=True)
 
     def close(self) -> None:
-        """Close the file for standard output."""
+        """Close the standard output file."""
         if self._stdout is not None:
             os.close(self._stdout.file)
             self._stdout = None
 
     @property
     def is_long(self) -> bool:
-        """Whether to replace the process, so that its large files are deleted."""
+        """Whether the output files are so large that the worker should be replaced to delete
+        them."""
         return sum(stream.position for stream in self._streams()) > FREED_BYTES
 
     def skip(self) -> None:
-        """Skip the present output, which belongs to no attempt."""
+        """Discard the output written so far, which does not belong to any attempt."""
         self._stderr.position = os.fstat(self._stderr.file).st_size
 
     def lines(self, order: StartAttempt, upto: int, *, last: bool) -> Iterator[list[WrittenLine]]:
-        """Yield the attempt's lines up to this position, some at a time. ``last``: also incomplete
-        last lines."""
+        """Yield batches of the attempt's lines, up to offset ``upto`` of the standard error file.
+
+        If ``last`` is true, include trailing lines that have no newline.
+        """
         batch: list[WrittenLine] = []
         size = 0
         for line in self._read(order, upto, last):
@@ -120,8 +123,11 @@ class OutputReader:
     def pass_on_records(
         self, order: StartAttempt, wrote: Callable[[list[WrittenLine]], None]
     ) -> None:
-        """Pass on the log records that a process has left when it has ended, such as those from the
-        clean-up of ``per_worker`` functions. They count as those of its last attempt."""
+        """Forward the log records that remain unread after a worker has exited.
+
+        They can come from the clean-up of ``per_worker`` values, for example. They are attributed
+        to the worker's last attempt.
+        """
         for lines in self.lines(order, EVERYTHING, last=True):
             if records := [line for line in lines if line.record is not None]:
                 wrote(records)
@@ -130,7 +136,8 @@ class OutputReader:
         return [self._stderr] if self._stdout is None else [self._stderr, self._stdout]
 
     def _read(self, order: StartAttempt, upto: int, last: bool) -> Iterator[WrittenLine]:
-        pending = b""  # can be the beginning of a mark
+        # The tail of each chunk is held back, because a mark can span two chunks.
+        pending = b""
         for chunk in self._stderr.chunks(upto):
             data = pending + chunk
             start = 0
@@ -138,7 +145,8 @@ class OutputReader:
                 yield from self._split_stderr(data[start : mark.start()], order)
                 start = mark.end()
                 number = int.from_bytes(mark[2], "big")
-                self._record.clear()  # a full disk can cut a record short
+                # Discard any incomplete log record. A full disk can truncate one.
+                self._record.clear()
                 self._record_bytes = number if mark[1] == RECORD else 0
                 if mark[1] == RECORD:
                     continue
@@ -181,7 +189,7 @@ class OutputReader:
             yield self._take_line(stream, order)
 
     def _flush_incomplete(self, order: StartAttempt) -> Iterator[WrittenLine]:
-        """Yield incomplete lines, and count places from 0 again."""
+        """Yield any unterminated lines, and restart the line numbering at 0."""
         for stream in self._streams():
             if stream.incomplete:
                 yield self._take_line(stream, order)
@@ -234,7 +242,7 @@ class OutputReader:
 
 
 def _decode(line: bytes) -> str:
-    """The text of a line, with escapes for bytes that are not UTF-8."""
+    """Decode a line as UTF-8, with backslash escapes for invalid bytes."""
     try:
         return line.decode()
     except UnicodeDecodeError:
@@ -242,5 +250,5 @@ def _decode(line: bytes) -> str:
 
 
 def _visible_part(line: bytes) -> bytes:
-    """The part of a line that a terminal finally shows: progress bars overwrite themselves."""
+    """Return the text after a line's last carriage return, such as a progress bar's final state."""
     return line.rstrip(b"\r\n").rpartition(b"\r")[2]

@@ -1,23 +1,24 @@
-"""Runs attempts in a node's worker processes, with a queue and a thread for each slot.
+"""Runs attempts in a node's worker processes, using a queue and one thread per slot.
 
-Parts::
+The components interact like this::
 
     submit ──▶ queue ──▶ slot thread ◀── socket ──▶ worker process of the job
                              │   ▲
-                             │   └── takes it, gives it back ──▶ idle workers
+                             │   └── acquires and releases workers ──▶ idle workers
                              └──▶ ended(outcome, path)
 
-A worker process belongs to one job, from its first attempt to its end. Spare processes stand ready
-for new jobs (``idle.py``). ``slot.py`` supervises the attempts.
+A worker is dedicated to one job, from its first attempt until it exits. Spare workers are started
+in advance for new jobs (``idle.py``). ``slot.py`` supervises the attempts.
 
-A client that submits a job waits for the check of its functions and for its sample. These have
-their own slots, so they begin at once even if other jobs' tasks run for hours.
+A client that submits a job waits while its functions are checked and its input is sampled. These
+attempts have separate slots, so they start immediately even if other jobs' tasks run for hours.
 
-While several jobs compete for the slots, one more thread sees to it that each gets its share: it
-opens extra slots, and preempts long tasks (``fair_queue.py``).
+While several jobs compete for slots, an additional thread enforces their fair shares by opening
+extra slots and preempting long tasks (``fair_queue.py``).
 
-Callbacks run in the slot's thread, which does nothing else meanwhile. So they must leave slow work
-to other threads. Leaving all work to them would cost a short task more than its callback does.
+Callbacks run in the slot's thread and block it, so they must hand slow work to other threads.
+They are not all dispatched to another thread, because for a short task the handoff would cost more
+than the callback itself.
 """
 
 from __future__ import annotations
@@ -46,24 +47,25 @@ log = logging.getLogger(__name__)
 JOIN_WAIT_S = 10.0
 
 CHECKS_MAX = 4
-"""Checks and samples that run at the same time, besides the tasks in the slots."""
+"""Maximum number of concurrent checks and samples. They do not occupy task slots."""
 
 SHARES_CHECK_S = 0.1
-"""How often the slots are divided anew, while several jobs compete for them."""
+"""Interval at which slots are rebalanced while several jobs compete for them."""
 
 
 class ProcessWorkerPool:
-    """Runs attempts in processes of their jobs (a ``WorkerPool``).
+    """A ``WorkerPool`` that runs each job's attempts in worker processes dedicated to that job.
 
     Args:
-        slots: how many attempts run at the same time.
-        spawner: starts the processes; the pool closes it. Attempts' files are in the scratch folder
-            of its launch, and are deleted at close unless they were handed over.
-        tasks_per_worker_max: a process is replaced after this many attempts.
-        warm: how many processes to start now; the others start when there is work.
-        gpus: those of the node.
-        holding_idle_s_max: how long a process with values of ``per_worker`` waits for its job.
-        extra_slots: whether a job that long tasks keep from its share runs beside them.
+        slots: the maximum number of concurrent attempts.
+        spawner: starts the workers, and is closed with the pool. The attempts' files are stored in
+            its scratch folder, and are deleted on close unless they were passed to a callback.
+        tasks_per_worker_max: the number of attempts after which a worker is replaced.
+        warm: the number of workers to start immediately. The rest start on demand.
+        gpus: the node's GPUs.
+        holding_idle_s_max: the idle timeout for workers that hold ``per_worker`` values.
+        extra_slots: whether a job can run in extra slots while other jobs' long tasks occupy its
+            share.
     """
 
     def __init__(
@@ -79,8 +81,8 @@ class ProcessWorkerPool:
     ) -> None:
         self.slots = slots
         self._lock = threading.Lock()
-        # The attempts whose outcomes are still wanted. stop() can race with the end of an attempt,
-        # so this set decides whether its callback runs.
+        # Attempts whose outcomes still have to be reported. stop() can race with an attempt
+        # finishing, so membership in this set decides whether the callback runs.
         self._unreported: set[Assignment] = set()
         self._numbers = itertools.count()
         self._closed = False
@@ -101,8 +103,7 @@ class ProcessWorkerPool:
         processes.at_fork(after_in_child=_disown_after_fork(self))
 
     def submit(self, task: Assignment) -> None:
-        """Run an attempt when a slot is free; see
-        :class:`map_reduce.workers.interface.WorkerPool`."""
+        """Run an attempt as soon as a slot is free. See ``WorkerPool.submit``."""
         with self._lock:
             if self._closed:
                 raise Refused("the node is stopping and accepts no more tasks")
@@ -114,7 +115,7 @@ class ProcessWorkerPool:
             self._watch_shares()
 
     def _watch_shares(self) -> None:
-        """Start the thread that enforces shares, if it is needed. Call with the lock held."""
+        """Start the rebalancing thread if jobs compete for slots. Call with the lock held."""
         if self._shares_watcher is None and self._tasks.queue.is_contested:
             self._shares_watcher = threading.Thread(
                 target=self._enforce_shares, name="map-reduce-shares", daemon=True
@@ -122,7 +123,7 @@ class ProcessWorkerPool:
             self._shares_watcher.start()
 
     def _enforce_shares(self) -> None:
-        """Divide the slots between jobs again and again, until they no longer compete."""
+        """Rebalance the slots periodically, until jobs no longer compete for them."""
         queue = self._tasks.queue
         fits = partial(self._has_memory_for, CgroupMemory())
         with self._lock:
@@ -141,7 +142,11 @@ class ProcessWorkerPool:
                 self._shares_watcher = None
 
     def _has_memory_for(self, room: CgroupMemory, task: Assignment) -> bool:
-        """Whether another process fits, as large as the job's limit or its other processes."""
+        """Return whether there is enough memory for another worker of the task's job.
+
+        The estimated size is the job's memory limit or its largest running worker, whichever is
+        larger.
+        """
         slots = self._tasks.slots
         pids = [slot.pid for slot in slots if slot.task is not None and slot.task.job == task.job]
         sizes = [read_process_memory(pid) for pid in pids if pid is not None]
@@ -151,7 +156,8 @@ class ProcessWorkerPool:
         return self._checks if task.is_check else self._tasks
 
     def _assign_slot(self, group: _SlotGroup, task: Assignment) -> bool:
-        """Give the attempt to a free slot, if there is one. Call with the lock held."""
+        """Assign the attempt to a free slot, and return whether it got one. Call with the lock
+        held."""
         if not (group.has_free_slot() and group.queue.has_room(task.job)):
             return False
         group.queue.begin(task)
@@ -165,13 +171,13 @@ class ProcessWorkerPool:
         slot.wake()
 
     def _fill_slots(self, group: _SlotGroup) -> None:
-        """Start the attempts that have waited only for a worker of their job, or for GPUs."""
+        """Start queued attempts that were blocked only by their job's worker limit or by GPUs."""
         with self._lock:
             while group.has_free_slot() and (task := group.queue.take()) is not None:
                 self._occupy_slot(group, task)
 
     def _open_slot(self, group: _SlotGroup) -> Slot:
-        """Open a new slot. Call with the lock held."""
+        """Create a slot and start its thread. Call with the lock held."""
         slot = Slot(
             f"map-reduce-{group.name}-{len(group.slots)}",
             self._spawner.launch,
@@ -190,7 +196,7 @@ class ProcessWorkerPool:
         return slot
 
     def _requeue(self, task: Assignment) -> None:
-        """Take back an attempt that a slot was to run next. Call with the lock held."""
+        """Requeue an attempt that was reserved as a slot's next one. Call with the lock held."""
         group = self._group_for(task)
         if task.stopped or self._closed:
             group.queue.forget(task)
@@ -199,18 +205,18 @@ class ProcessWorkerPool:
             self._watch_shares()
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
-        """Do nothing: the node keeps the outputs."""
+        """Do nothing, because the node stores the outputs."""
 
     def expect(self, tasks: int | None = None) -> None:
-        """Start spare processes for ``tasks`` tasks. None means a task for each slot."""
+        """Start spare workers for ``tasks`` upcoming tasks. None means one task per slot."""
         with self._lock:
             if not self._closed:
                 self._idle.expect(self.slots if tasks is None else min(tasks, self.slots))
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """End matching attempts. Does not wait for callbacks that are running.
+        """Cancel the matching attempts, without waiting for callbacks that are already running.
 
-        If only the job is given, it is over, and its processes end too.
+        If only ``job_id`` is given, the job is finished, and its workers are terminated too.
         """
         with self._lock:
             for candidate in self._unreported:
@@ -229,14 +235,14 @@ class ProcessWorkerPool:
             remove_tree(downloads_folder(self._spawner.launch.scratch, job_id))
 
     def withdraw(self, attempt: AttemptId) -> bool:
-        """Stop an attempt if it still waits in the queue. Returns whether it was stopped."""
+        """Cancel an attempt if it is still queued, and return whether it was cancelled."""
         with self._lock:
             dropped = self._tasks.queue.drop(lambda task: task.order.attempt == attempt)
             self._unreported.difference_update(dropped)
         return bool(dropped)
 
     def running(self) -> tuple[Running, ...]:
-        """The tasks' attempts in slots, with their last reported progress."""
+        """Return the task attempts that occupy a slot, with their last reported progress."""
         with self._lock:
             running = [
                 (slot.task, slot.pid)
@@ -255,18 +261,19 @@ class ProcessWorkerPool:
         )
 
     def busy(self) -> int:
-        """How many attempts run or wait."""
+        """Return the number of running and queued attempts."""
         with self._lock:
             return self._tasks.busy() + self._checks.busy()
 
     def close(self) -> None:
-        """Kill all worker processes and return when they and the pool's threads have ended.
+        """Kill all worker processes, and wait for them and the pool's threads to exit.
 
-        Unreported attempts are dropped with their files. Closing twice is harmless. Do not call
-        this from within ``ended``.
+        Unreported attempts are discarded along with their files. Closing twice is harmless. Do not
+        call this method from an ``ended`` callback.
 
         Raises:
-            RuntimeError: an ``ended`` callback or the kernel has blocked a thread for 10 s.
+            RuntimeError: a slot's thread was blocked for 10 s in an ``ended`` callback or in the
+                kernel.
         """
         with self._lock:
             first = not self._closed
@@ -282,7 +289,7 @@ class ProcessWorkerPool:
                     slot.closing = True
                     slot.wake()
         deadline_s = time.monotonic() + JOIN_WAIT_S
-        # Wait without the lock, because a slot's thread needs it to end.
+        # Join without holding the lock, because a slot's thread needs it in order to exit.
         ended = [slot.join(max(0.0, deadline_s - time.monotonic())) for slot in slots]
         if watcher is not None:
             watcher.join()
@@ -292,27 +299,29 @@ class ProcessWorkerPool:
             raise RuntimeError("a worker process could not be stopped: it is stuck in the kernel")
 
     def disown(self) -> None:
-        """Release the worker processes in a forked copy of this process."""
+        """Close the inherited connections to the workers. Call in a forked child of the node."""
         self._closed = True
         self._idle.disown()
         self._spawner.disown()
 
     def _gave_back(self, task: Assignment, rest: Rest) -> None:
-        """Report records that an attempt gave back. Runs in a slot's thread, without the lock."""
+        """Report the records that an attempt returned. Runs in a slot's thread, without the
+        lock."""
         try:
             task.gave_back(rest)
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
     def _wrote(self, task: Assignment, lines: Sequence[WrittenLine]) -> None:
-        """Pass on an attempt's printed lines. Runs in a slot's thread, without the lock."""
+        """Forward an attempt's printed lines. Runs in a slot's thread, without the lock."""
         try:
             task.wrote(lines)
         except Exception:
             log.exception("the callback of %s failed", task.order.attempt)
 
     def _finished(self, task: Assignment, outcome: Outcome | None, output: OutputData) -> None:
-        """Report an outcome, if it is still wanted. Runs in a slot's thread, without the lock."""
+        """Report an outcome unless the attempt was stopped. Runs in a slot's thread, without the
+        lock."""
         if task.job.is_limited:
             self._fill_slots(self._group_for(task))
         if outcome is None:
@@ -331,31 +340,31 @@ class ProcessWorkerPool:
 
 
 class _SlotGroup:
-    """Slots, and the attempts that wait for them. Guarded by the pool's lock."""
+    """A set of slots and their queue of waiting attempts. Guarded by the pool's lock."""
 
     def __init__(self, name: str, slots_max: int, gpus: int = 0, extra_slots_max: int = 0) -> None:
         self.name = name
         self.slots_max = slots_max
-        self.slots: list[Slot] = []  # opened when there is work for them
+        self.slots: list[Slot] = []  # created on demand
         self.queue = FairQueue(time.monotonic, gpus, slots_max, extra_slots_max)
 
     def has_free_slot(self) -> bool:
         return self.queue.running < self.slots_max
 
     def busy(self) -> int:
-        """How many attempts run or wait."""
+        """Return the number of running and queued attempts."""
         taken = [task for slot in self.slots for task in (slot.task, slot.ahead)]
         running = sum(task is not None and not task.stopped for task in taken)
         return running + len(self.queue)
 
 
 def _disown_after_fork(pool: ProcessWorkerPool) -> Callable[[], None]:
-    """A function that every fork of this process must call first, such as one by multiprocessing.
+    """Return a fork handler that closes the child's copies of the pool's pipes and sockets.
 
-    It closes the fork's copies of the pipes and sockets to the worker processes. They must see this
-    process end when it ends, not when its last fork does.
+    Workers must notice the node's exit immediately, even if a fork of the node is still running,
+    such as one created by ``multiprocessing``.
     """
-    # A fork handler cannot be removed, so a strong reference would keep the pool alive for ever.
+    # Fork handlers cannot be unregistered, so a strong reference would keep the pool alive forever.
     weak = weakref.ref(pool)
 
     def disown() -> None:

@@ -11,14 +11,17 @@ from map_reduce.workers.interface import JobKey
 
 
 class WorkerShare(NamedTuple):
-    """What a process of a job with limits has, from before its start until it is reaped."""
+    """The resources reserved for one worker of a job that has a worker limit or needs GPUs.
+
+    The reservation lasts from before the worker starts until it is reaped.
+    """
 
     job: JobKey
     gpus: tuple[str, ...]
 
 
 class WorkerShares:
-    """The shares that are given out. Not thread-safe: its owner holds a lock."""
+    """Tracks the workers' resource reservations. Not thread-safe: the caller must hold a lock."""
 
     def __init__(self, slots: int, gpus: Sequence[str]) -> None:
         self._slots = slots
@@ -26,13 +29,14 @@ class WorkerShares:
         self._taken: list[WorkerShare] = []
 
     def threads(self, job: JobKey) -> int:
-        """How many processors each worker of the job has."""
+        """Return the number of processors that each of the job's workers can use."""
         by_gpus = len(self._gpus) // job.gpus if job.gpus else 0
         workers = min(limit for limit in (self._slots, job.workers_max, by_gpus) if limit)
         return max(1, self._processors // workers)
 
     def take(self, job: JobKey) -> WorkerShare | None:
-        """Take a share for another process of the job; None if one has to end first."""
+        """Reserve resources for a new worker of the job. Return None if a worker must exit
+        first."""
         free = self.free_gpus()
         workers = sum(share.job.whole == job.whole for share in self._taken)
         if len(free) < job.gpus or 0 < job.workers_max <= workers:

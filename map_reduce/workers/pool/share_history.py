@@ -1,7 +1,7 @@
-"""Remembers enough of the jobs that have left a node to be fair to those that come.
+"""Remembers the recent slot usage of jobs that have left a node, to keep scheduling fair.
 
-A job has a share only while it has tasks on the node. Without this, a job that was preempted would
-return as a new one and take its slot back, and a stream of small jobs would always have the first
+A job has a share only while it has tasks on the node. Without this history, a preempted job would
+return as a new job and reclaim its slot, and a series of small jobs would always get the first
 turn.
 """
 
@@ -14,29 +14,33 @@ from map_reduce.workers.interface import JobKey
 from map_reduce.workers.pool.fair_shares import JobShare, least_used_s
 
 RETURN_S_MAX = 60.0
-"""A job that was preempted and has no task left here is not new if it returns within this time."""
+"""Time for which a preempted job without tasks is remembered, so that it does not return as new."""
 
 
 class _Absence(NamedTuple):
-    """What is remembered of a job that was preempted."""
+    """The saved scheduling state of a preempted job that has no tasks on the node."""
 
     since_s: float
     slots: int
-    lead_s: float  # how much more time it had used than the job that had used least
+    # The job's weighted used time minus the lowest used time of all jobs.
+    lead_s: float
 
 
 class ShareHistory:
-    """Creates the shares of one node's jobs. ``present`` are always the shares that it has now."""
+    """Creates the ``JobShare`` objects of a node, taking the usage of earlier jobs into account.
+
+    In all methods, ``present`` is the list of shares that the node currently has.
+    """
 
     def __init__(self) -> None:
         self._absent: dict[JobKey, _Absence] = {}
-        # The time that small jobs have used, as if they were one; by whether they need GPUs
+        # The combined used time of recent small jobs, keyed by whether they need GPUs.
         self._small_jobs_s: dict[bool, float] = {}
 
     def create_share(
         self, job: JobKey, weight: float, present: Sequence[JobShare], now_s: float
     ) -> JobShare:
-        """Return the share of a job that comes, or comes back."""
+        """Create the share of a new or returning job."""
         if not present:
             self._small_jobs_s.clear()
         share = JobShare(job, weight, now_s, least_used_s(present, now_s))
@@ -49,7 +53,8 @@ class ShareHistory:
         return share
 
     def note_departure(self, share: JobShare, present: Sequence[JobShare], now_s: float) -> None:
-        """Note that a job has no task left, while shares are enforced."""
+        """Record that a job has no more tasks on the node. Only called while shares are
+        enforced."""
         least_s = least_used_s(present, now_s)
         if share.was_preempted:
             self._absent = {

@@ -1,17 +1,18 @@
-"""Supervises one attempt after another in a worker process.
+"""Runs attempts in a worker process, one at a time, and supervises them.
 
-Only a slot's thread uses the process that it feeds: it enforces deadlines, kills the process and
-reaps it. Other threads leave messages under the pool's lock and write to the slot's wake-up pipe,
-which its thread polls together with the process's socket. So there are no races about process ids,
-and the thread waits for everything in one place: messages or the end of a process, a deadline, a
-new attempt, a stop, the end of the pool.
+Only a slot's thread touches its worker: it enforces deadlines, kills the worker and reaps it. Other
+threads update shared state under the pool's lock and then write to the slot's wake-up pipe, which
+the thread polls together with the worker's socket. This avoids races on pids, and lets the thread
+wait for all events in one place: a message, the worker's exit, a deadline, a new attempt, a
+cancellation, or the pool's shutdown.
 
-While attempts are short and many wait, a process gets the next attempt before the current one ends.
-It gets only one, and the pool can take it back, so no attempt waits behind a long one.
+While attempts are short and many are queued, a worker receives its next attempt before the current
+one finishes. Only one attempt is sent ahead, and the pool can recall it, so that no attempt is
+stuck behind a long one.
 
-A process is replaced after an attempt that killed it, ran out of time, was stopped, or left it
-unusable, and after a fixed number of attempts unless it holds values of ``per_worker`` functions.
-While such a function runs, its own time limit holds in place of the record's.
+A worker is replaced after an attempt that crashed it, timed out, was cancelled, or left it
+unusable. It is also replaced after a fixed number of attempts, unless it holds ``per_worker``
+values. While a ``per_worker`` function runs, its own timeout applies instead of the record's.
 """
 
 from __future__ import annotations
@@ -77,41 +78,43 @@ START_TRIES = 3
 START_WAIT_S = 60.0
 
 FAST_ATTEMPT_S = 0.02
-"""After an attempt shorter than this, the process can get its next attempts ahead."""
+"""If an attempt finishes within this time, the worker's next attempt can be sent ahead."""
 
 CALLS_START_S = 5.0
-"""Extra time for the first report of an attempt with limits on calls.
+"""Extra time for the first progress report of an attempt with call limits.
 
-Such an attempt times each call itself, but it imports modules and starts threads before the first.
+Such an attempt enforces each call's timeout itself, but must first import modules and start
+threads.
 """
 
 SLOW_ATTEMPT_S = 0.05
-"""If an attempt takes longer than this, no other waits behind it."""
+"""If an attempt runs longer than this, the attempt that was sent ahead is recalled."""
 
 LAST_CHARACTERS_MAX = 2000
-"""How much of an attempt's output is added to the message of its failure."""
+"""Maximum number of output characters to include in a failed attempt's error message."""
 
 Finished = Callable[[Assignment, Outcome | None, OutputData], None]
-"""Called by a slot's thread when an attempt is over. The outcome is None if it was stopped."""
+"""Callback that a slot runs after each attempt. The outcome is None if the attempt was stopped."""
 
 
 class Slot:
-    """Runs attempts one at a time, each in a process of its job.
+    """Runs attempts one at a time, each in a worker that is dedicated to the attempt's job.
 
-    While attempts are short and many wait, the process gets the job's next attempt *ahead*, before
-    the current one ends, so that it need not wait for this thread. If the process ends before the
-    next attempt has begun, that attempt goes to the next process. If the current attempt takes long
-    after all, the process is asked to give back the next one, which then returns to the queue or to
-    a free slot. The current attempt can end while the question is under way. Until the answer
-    comes, it is unknown whether the next attempt has begun, so nothing more is sent. A process
-    whose code holds the interpreter's lock answers only after it releases it; until then the next
-    attempt waits.
+    While attempts are short and many are queued, the job's next attempt is sent *ahead*, before the
+    current one finishes, so that the worker does not have to wait for this thread. If the worker
+    exits before it starts that attempt, the attempt is passed to the next worker.
 
-    The pool's lock guards the public attributes. Only the slot's thread uses the others.
+    If the current attempt turns out to be slow, the slot recalls the next one, which then returns
+    to the queue or moves to a free slot. The current attempt can finish while the recall is in
+    flight. Until the reply is received, the slot does not know whether the next attempt has
+    started, so it sends no further attempts. If user code holds the GIL, the worker cannot reply,
+    and the next attempt waits until the GIL is released.
+
+    The pool's lock guards the public attributes. Only the slot's thread uses the private ones.
 
     Args:
-        backlog_min: how many attempts must wait before one is sent ahead.
-        requeue: called with the lock held, for a task that has to wait again.
+        backlog_min: the minimum number of queued attempts for sending one ahead.
+        requeue: returns a task to the queue. Called with the lock held.
     """
 
     def __init__(
@@ -130,7 +133,7 @@ class Slot:
         backlog_min: int,
     ) -> None:
         self.task: Assignment | None = None
-        self.ahead: Assignment | None = None  # the next task, if the process already has it
+        self.ahead: Assignment | None = None  # the next task, if it was sent ahead
         self.closing = False
         self._launch = launch
         self._idle = idle
@@ -142,10 +145,13 @@ class Slot:
         self._requeue = requeue
         self._attempts_max = attempts_max
         self._backlog_min = backlog_min
-        self._sent_ahead: Assignment | None = None  # the attempt that the process got ahead
+        # The attempt that was sent ahead to the current worker. Unlike ``ahead``, this is reset
+        # when the worker is replaced.
+        self._sent_ahead: Assignment | None = None
         self._wakeup = Wakeup()
         self._worker: WorkerHandle | None = None
-        self._polled: tuple[WorkerHandle | None, bool] = (None, False)  # and whether it gets data
+        # The worker that the poller watches, and whether it also polls for writability.
+        self._polled: tuple[WorkerHandle | None, bool] = (None, False)
         self._poller = self._poller_for(None)
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -153,11 +159,11 @@ class Slot:
         self._thread.start()
 
     def wake(self) -> None:
-        """Make the thread check for new messages. Call with the lock held."""
+        """Wake the slot's thread, so that it checks for changes. Call with the lock held."""
         self._wakeup.wake()
 
     def join(self, within_s: float) -> bool:
-        """Wait for the thread to end after ``closing``. False if it has not ended in time."""
+        """Wait for the thread to exit after ``closing`` was set. Return False on timeout."""
         self._thread.join(within_s)
         return not self._thread.is_alive()
 
@@ -172,7 +178,7 @@ class Slot:
                 self._wakeup.close()
 
     def _step(self) -> bool:
-        """Do the next piece of work, or wait for it. Returns False when the pool closes."""
+        """Run the assigned attempt, or wait for one. Return False when the pool is closing."""
         with self._lock:
             if self.closing:
                 return False
@@ -182,7 +188,7 @@ class Slot:
             return True
         with task.supervised():
             outcome, output = self._attempt(task)
-            # After a crash or a timeout, the search for bad records can go on in a new process.
+            # After a crash or timeout, a new worker may have to search for the bad record.
             while task.next_order is not None:
                 with self._lock:
                     task.order = task.next_order
@@ -208,11 +214,14 @@ class Slot:
         return True
 
     def _attempt(self, task: Assignment) -> tuple[Outcome | None, OutputData]:
-        """Run the task and return its outcome, or None if it was stopped or the pool closes."""
+        """Run an attempt, and return its outcome and output. The outcome is None if it was
+        stopped."""
         try:
             if task is self._sent_ahead:
                 self._sent_ahead = None
-                if self._is_unwanted(task):  # its wake-up may have been cleared before
+                # Check for cancellation now, because the previous attempt may have consumed the
+                # wake-up.
+                if self._is_unwanted(task):
                     self._rescue_journals(task)
                     self._end_worker()
                     return None, None
@@ -222,7 +231,7 @@ class Slot:
                     return failed, None
                 self._send_run(task)
             return self._supervise(task)
-        except Exception as error:  # noqa: BLE001  the attempt needs an outcome
+        except Exception as error:  # noqa: BLE001  every attempt must report an outcome
             from map_reduce.workers import crashes
 
             self._end_worker()
@@ -230,7 +239,7 @@ class Slot:
             return failure, None
 
     def _send_run(self, task: Assignment) -> None:
-        """Send the task to the process, which is ready, to run now or next."""
+        """Send an attempt to the ready worker, to run immediately or after its current attempt."""
         assert self._worker is not None
         folder = self._worker.folder_for(task)
         if task.calls is not None:
@@ -240,14 +249,16 @@ class Slot:
         self._worker.send(Run(task.number, task.order, task.local, folder, *share))
 
     def _send_allowance(self, task: Assignment) -> None:
-        """Send the process the task's allowance, if there is a new one."""
+        """Send the attempt's quota to the worker, if it was changed or renewed."""
         assert self._worker is not None
         if task.calls is not None and (latest := task.calls.take()) is not None:
             self._worker.send(SetAllowance(task.number, *latest))
 
     def _send_feeds(self, task: Assignment, link: LaneLink) -> None:
-        """Send a lane its items. One without any ends if another job waits, which is checked with
-        each of its reports."""
+        """Send pending items to a call stream, or close an idle stream if another job is waiting.
+
+        This check is repeated after each of the stream's progress reports.
+        """
         assert self._worker is not None
         if link.idle_feed is not None:
             with self._lock:
@@ -263,11 +274,13 @@ class Slot:
                 self.wake()
 
     def _send_ahead(self, current: Assignment) -> None:
-        """Send the next attempt to the process ahead, if that is useful."""
+        """Send the job's next attempt ahead, if attempts are short and enough of them are
+        queued."""
         worker = self._worker
         if worker is None or worker.job is None or current.is_last:
             return
-        if isinstance(current.calls, LaneLink):  # it does not end soon
+        # A call stream runs for a long time, so nothing should wait behind it.
+        if isinstance(current.calls, LaneLink):
             return
         if not worker.was_fast or self._is_worn_out(worker):
             return
@@ -280,7 +293,8 @@ class Slot:
             return
         try:
             self._send_run(ahead)
-        except ProtocolError:  # reported when it is the attempt's turn
+        except ProtocolError:
+            # The error recurs and is reported when the attempt runs normally.
             with self._lock:
                 self.ahead = None
                 self._requeue(ahead)
@@ -291,15 +305,19 @@ class Slot:
         return worker.attempts >= self._attempts_max and not worker.holds_values
 
     def _recall(self, is_long: bool) -> None:
-        """Ask the process to give back the next attempt if it has to wait or is unwanted."""
+        """Recall the attempt that was sent ahead, if it was cancelled or the current one is
+        slow."""
         if self._sent_ahead is None or self._worker is None or self._worker.recalling:
             return
         if is_long or self._is_unwanted(self._sent_ahead):
             self._worker.send(Recall(self._sent_ahead.number))
 
     def _handle_recalled(self, answer: Recalled, task: Assignment) -> bool:
-        """Handle the answer to a recall. Returns whether the current attempt was given back: the
-        previous one ended while the question was under way."""
+        """Handle the reply to a recall, and return whether it applies to the current attempt.
+
+        That happens if the previous attempt finished while the recall was in flight, and the worker
+        returned the recalled attempt without starting it.
+        """
         assert self._worker is not None
         self._worker.recalling = False
         if (ahead := self._sent_ahead) is None:
@@ -312,7 +330,7 @@ class Slot:
         return False
 
     def _supervise(self, task: Assignment) -> tuple[Outcome | None, OutputData]:
-        """Supervise a task that the process received, until it ends."""
+        """Exchange messages with the worker until the attempt finishes, fails or is cancelled."""
         worker = self._worker
         assert worker is not None
         folder = worker.folder_for(task)
@@ -322,8 +340,9 @@ class Slot:
         deadline_s = _first_deadline_s(task, began_s)
         if not worker.recalling:
             self._send_ahead(task)
-        is_preempted = False  # as far as the process knows
-        has_idle_slots = False  # likewise
+        # These two flags track what the worker has been told so far.
+        is_preempted = False
+        has_idle_slots = False
         while True:
             self._send_allowance(task)
             if isinstance(task.calls, LaneLink):
@@ -355,8 +374,8 @@ class Slot:
             if isinstance(message, Report):
                 if message.number == task.number:
                     self._read_output(task, message.written)
-                # The time limit is for one record, so progress renews it. One interval is added,
-                # because the next progress can be reported that much later.
+                # The timeout applies per record, so progress resets it. One report interval is
+                # added, because the next progress report can be delayed by that much.
                 if self._note_progress(task, message):
                     deadline_s = awake_s() + task.order.rules.timeout_s + REPORT_INTERVAL_S
             elif isinstance(message, GaveBack):
@@ -385,7 +404,7 @@ class Slot:
                     deadline_s = _first_deadline_s(task, began_s)
                 if is_late and awake_s() - began_s < SLOW_ATTEMPT_S:
                     self._send_ahead(task)
-            # Read all messages first: a process that has ended can have sent its outcome.
+            # Drain the inbox first, because a worker may have sent its outcome before it exited.
             if worker.inbox:
                 continue
             self._recall(is_long=awake_s() - began_s >= SLOW_ATTEMPT_S)
@@ -426,28 +445,32 @@ class Slot:
         return describe_set_up_failure(attempt, node, failed.text, failed.is_local)
 
     def _interrupt(self, task: Assignment) -> None:
-        """End the process in the middle of an attempt."""
+        """Terminate the worker in the middle of an attempt, and salvage its output and journals."""
         assert self._worker is not None
         if not self._worker.needs_clean_up:
-            self._worker.kill()  # or reading might never catch up with its output
+            # Kill the worker first. Otherwise it could print faster than its output is read.
+            self._worker.kill()
             self._read_output(task, EVERYTHING, last=True)
         self._rescue_journals(task)
         self._end_worker()
 
     def _rescue_journals(self, task: Assignment) -> None:
-        """Take the outcomes of calls that are still in the folder of a process that ends."""
+        """Collect the call journals that remain in the folder of a worker that is being
+        terminated."""
         assert self._worker is not None
         if task.calls is None:
             return
         folder = self._worker.folder_for(task)
         prefix = entry_path(folder, task.number, "").name
-        with suppress(FileNotFoundError):  # it has none, or has just handed them over
+        # The worker may have no open journal, or may have just handed it over.
+        with suppress(FileNotFoundError):
             self._take_entry(task, folder, OPEN_JOURNAL_FILE)
         for path in list(folder.glob(f"{prefix}[0-9]*")):
             self._take_entry(task, folder, path.name.removeprefix(prefix))
 
     def _take_entry(self, task: Assignment, folder: Path, name: str) -> None:
-        if task.order.search is not None and name in task.entries:  # from its previous process
+        # A search for a bad record can repeat entries that the previous worker already delivered.
+        if task.order.search is not None and name in task.entries:
             discard_file(entry_path(folder, task.number, name))
             return
         if task.order.careful:
@@ -456,14 +479,14 @@ class Slot:
         task.made_entry(name, self._take_file(entry_path(folder, task.number, name), path))
 
     def _read_output(self, task: Assignment, upto: int, *, last: bool = False) -> None:
-        """Pass on what user code has printed in this attempt."""
+        """Forward the lines that user code has printed during this attempt."""
         assert self._worker is not None
         for lines in self._worker.output.lines(task.order, upto, last=last):
             task.last_lines.extend(line.text for line in lines if line.is_printed)
             self._wrote(task, lines)
 
     def _deliver(self, task: Assignment, ended: Ended, folder: Path) -> OutputData:
-        """Move the complete output out of the process's reach."""
+        """Return a finished attempt's output, moving its file out of the worker's folder."""
         if ended.small is not None:
             return ended.small
         if not ended.output:
@@ -481,8 +504,11 @@ class Slot:
         return path
 
     def _note_progress(self, task: Assignment, report: Report) -> bool:
-        """Note a report. Returns whether the attempt has reached another record or key, has
-        given a sign of life, or waits for calls, whose time limits it watches itself."""
+        """Record a progress report, and return whether it resets the attempt's timeout.
+
+        It does if the attempt has advanced to another record or key, has signalled liveness, or is
+        waiting for calls, whose timeouts it enforces itself.
+        """
         if report.number != task.number:
             return False
         with self._lock:
@@ -500,14 +526,14 @@ class Slot:
             return task.stopped or self.closing
 
     def _next_message(self, timeout_s: float) -> FromWorker | None:
-        """The next message of the process, or None if something else happened or time is over."""
+        """Wait for the worker's next message. Return None on timeout, wake-up or disconnect."""
         assert self._worker is not None
         if not self._worker.inbox:
             self._wait(timeout_s)
         return self._worker.inbox.popleft() if self._worker.inbox else None
 
     def _wait(self, timeout_s: float | None) -> None:
-        """Wait until the slot is woken, the process sends or ends, or the time is over."""
+        """Block until the slot is woken, the worker's socket is ready, or the timeout expires."""
         worker = self._worker
         watched = worker if worker is not None and not worker.closed else None
         wanted = watched, watched is not None and watched.sending
@@ -529,7 +555,7 @@ class Slot:
         return poller
 
     def _acquire_worker(self, task: Assignment) -> Failed | None:
-        """Get a process that can run the attempt. Returns a failure if none starts."""
+        """Acquire a ready worker for the attempt. Return a ``Failed`` outcome if none can start."""
         reason = ""
         for _ in range(START_TRIES):
             try:
@@ -554,7 +580,7 @@ class Slot:
 
     @property
     def pid(self) -> int | None:
-        """The number of its process, or None if it has none now."""
+        """The pid of the slot's worker, or None if the slot has no worker."""
         worker = self._worker
         return None if worker is None else worker.pid
 
@@ -566,15 +592,17 @@ class Slot:
         return self._worker
 
     def _release_worker(self) -> None:
-        """Return the process to the idle workers: there is no attempt for it here, but its job may
-        have more. Call with the lock held."""
+        """Return the worker to the idle list for its job's later attempts. Call with the lock
+        held."""
         if self._worker is not None:
             self._idle.give_back(self._worker)
             self._worker = None
 
     def _end_worker(self) -> str:
-        """Kill and reap the process, if there is one. Returns how it has ended, in words; or
-        "" if it has to clean up first, which this slot does not wait for."""
+        """Kill and reap the worker, if there is one, and return a description of how it exited.
+
+        If the worker has to clean up first, retire it in the background and return "".
+        """
         if self._worker is None:
             return ""
         worker = self._worker
@@ -591,7 +619,7 @@ class Slot:
         return cause_of_exit
 
     def _recycle_after(self, task: Assignment, last: Ended) -> None:
-        """Discard the process if the ended attempt must be its last."""
+        """Retire the worker if it must not be reused after this attempt."""
         assert self._worker is not None
         if last.recycle:
             log.info("worker process %d is replaced: %s", self._worker.pid, last.recycle)
@@ -608,7 +636,10 @@ def _first_deadline_s(task: Assignment, began_s: float) -> float:
 
 
 def _deadline_s(worker: WorkerHandle, task: Assignment, record_deadline_s: float) -> float:
-    """When the attempt is out of time. After a set-up or imports, the timeout starts again."""
+    """Return the attempt's current deadline.
+
+    A running set-up has its own deadline. The record's timeout restarts after a set-up or imports.
+    """
     if worker.set_ups:
         return min(deadline_s for deadline_s, _ in worker.set_ups.values())
     return max(record_deadline_s, _first_deadline_s(task, worker.set_up_ended_s))
@@ -621,7 +652,7 @@ def _with_last_lines(failed: Failed, task: Assignment) -> Failed:
 
 
 def _poll_timeout_ms(timeout_s: float) -> int:
-    """Convert a time for poll: rounded up, and at most a day, since its range is limited."""
+    """Convert a timeout to milliseconds for ``poll``, rounded up and capped to avoid overflow."""
     return math.ceil(1000 * min(max(timeout_s, 0.0), 86400.0))
 
 

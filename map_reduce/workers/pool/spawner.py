@@ -1,25 +1,25 @@
-"""Decides how each worker process starts: from which fork server, or as a new interpreter.
+"""Decides how to start each worker: by forking it from a fork server, or as a new interpreter.
 
-A fork is much cheaper. So workers are forks as long as these are as good as new: while the
-environment, the import path, the working folder, standard output and standard error are still
-those with which the fork server was started. If one of them has changed (a script can set a
-variable between two jobs), another fork server is started, and the old one ends with its last
-worker.
+Forking is much cheaper, so it is used whenever a fork is equivalent to a new interpreter. That
+holds while the environment, import path, working folder, standard output and standard error are
+unchanged since the fork server started. If one of them changes, for example because a script sets a
+variable between two jobs, a new fork server is started. The old one exits with its last worker.
 
-If jobs need the same packages repeatedly, another fork server preloads them, and the workers of
-such jobs are its forks (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` qualify; each
-worker imports all other modules itself. A node keeps the few most recently used of these fork
-servers, within a fraction of its memory.
+If jobs repeatedly need the same packages, a separate fork server preloads them and forks those
+jobs' workers (``workers/child/preload.py``). Only ``PRELOADABLE_MODULES`` qualify, and each worker
+imports all other modules itself. A node keeps a few of these servers, and evicts the least recently
+used one if they exceed a fraction of its memory.
 
-The jobs of a script name their packages, so these are imported before the first fork. The script's
-first such server begins at once, with the packages that the script names, or else when the
-script opens a table. It imports further ones when a job needs them. The job gets a new server
-instead if the others are at work, or are still importing mostly packages that it does not need.
+On an embedded node, jobs list their packages, so these are imported before the first fork. The
+first preloading server starts immediately with the packages that the script mentions, or else when
+the script opens a table. It imports more packages when a job needs them. The job gets a new server
+instead if the existing ones have active workers, or are mostly importing packages that it does not
+need.
 
-A fork server can end before it has forked anything, or report other threads (for example because a
-``.pth`` file imports a library that starts some). Then fork servers are impossible here, and every
-further worker of this pool gets its own interpreter. So it is on macOS and Windows. A script's
-spare interpreters preload its packages while they wait for a job.
+A fork server can exit before its first fork, or find that it has other threads, for example because
+a ``.pth`` file imports a library that starts some. The pool then stops using fork servers, and
+gives every later worker its own interpreter, as it always does on macOS and Windows. In that mode,
+an embedded node's spare interpreters preload the script's packages while they wait for a job.
 """
 
 from __future__ import annotations
@@ -47,36 +47,38 @@ from map_reduce.workers.process import SpawnedProcess
 log = logging.getLogger(__name__)
 
 PRELOADED_SERVERS_MAX = 3
-"""How many fork servers with packages a node can have."""
+"""Maximum number of preloading fork servers per node."""
 
 PRELOAD_MEMORY_SHARE = 4
-"""They can use at most the total memory divided by this number."""
+"""Preloading fork servers can together use at most the total memory divided by this number."""
 
 _COMPANIONS = {"pandas": ("numpy", "pyarrow"), "pyarrow": ("numpy", "pyarrow.parquet")}
-"""The modules that come with the packages for tables, which the script may not have imported."""
+"""Extra modules to preload with each table package, even if the script has not imported them."""
 
 _PIPELINE_MODULE = "map_reduce.execution.pipeline.program"
-"""A script that runs pipelines has imported it."""
+"""A module whose presence in ``sys.modules`` shows that the script runs pipelines."""
 
 AWAITED_FAILURES_MAX = 2
-"""After this many fork servers have failed, no job waits for another. A slot has one more try."""
+"""Number of failed preloading fork servers after which jobs stop waiting for new ones.
+
+This leaves a slot one more try to start its worker.
+"""
 
 IMPORT_SETS_MAX = 32
-"""For how many kinds of imports a node remembers what jobs have imported."""
+"""Maximum number of distinct import lists for which a node tracks the modules that jobs load."""
 
 
 class _Preload:
-    """The modules that jobs with the same imports have needed, and the fork servers that preload
-    them."""
+    """The modules loaded by jobs with the same import list, and the servers that preload them."""
 
     def __init__(self) -> None:
         self.importers: dict[str, str] = {}
-        """Modules, each with the first job that has imported it."""
+        """Maps each module to the id of the first job that imported it."""
         self.repeated: dict[str, None] = {}
-        """Those that another job has imported, too."""
+        """The modules that more than one job has imported, as an ordered set."""
         self.fork_server: ForkServer | None = None
         self.loading: ForkServer | None = None
-        """It still imports them, and will replace the other."""
+        """A server that is still importing, and replaces ``fork_server`` once it is ready."""
         self.is_possible = True
 
     def fork_servers(self) -> list[ForkServer]:
@@ -84,62 +86,64 @@ class _Preload:
 
 
 def _loaded_parts(packages: Sequence[str]) -> list[str]:
-    """The preloadable modules of these packages that this process has imported, in its order."""
+    """Return the packages' preloadable modules that this process has loaded, in import order."""
     loaded = (name for name in [*sys.modules] if name in PRELOADABLE_MODULES)
     return [name for name in loaded if name.partition(".")[0] in packages]
 
 
 def _list_modules(packages: Sequence[str]) -> list[str]:
-    """The modules that a fork server imports for these packages of a script."""
+    """Return the modules that a fork server should import to preload a script's packages."""
     names = [name for package in packages for name in (package, *_COMPANIONS.get(package, ()))]
     return [*dict.fromkeys([*_loaded_parts(names), *names])]
 
 
 class WorkerSpawner:
-    """Starts worker processes, and releases them. Safe to use from many threads.
+    """Starts worker processes, and manages their fork servers. Thread-safe.
 
     Args:
-        in_script: whether all jobs are those of this process.
+        in_script: whether the node is embedded, so that all jobs come from this process.
     """
 
     def __init__(self, launch: LaunchSettings, *, in_script: bool = False) -> None:
         self.launch = launch
         self._in_script = in_script
-        self._preloads: dict[
-            bytes, _Preload
-        ] = {}  # by the jobs' imports; the one used last is last
+        # Keyed by the jobs' import lists, and ordered from least to most recently used.
+        self._preloads: dict[bytes, _Preload] = {}
         self._lock = threading.Lock()
-        self._fork_server: ForkServer | None = None  # from which the next worker is forked
-        self._fresh_for: JobKey | None = None  # the job for which it was last found fresh
-        self._retired: set[ForkServer] = set()  # which still have workers
+        self._fork_server: ForkServer | None = None  # the server without preloaded packages
+        self._fresh_for: JobKey | None = None  # the last job for which that server was up to date
+        self._retired: set[ForkServer] = set()  # replaced servers that still have workers
         self._possible = HAS_FORK_SERVER
-        self._failures = 0  # of fork servers with packages
+        self._failures = 0  # number of preloading fork servers that have failed
         self._interpreters: set[InterpreterProcess] = set()
-        self._packages: dict[str, None] | None = {}  # for spare interpreters; None: that has failed
+        # The packages for spare interpreters to preload, or None if preloading has failed.
+        self._packages: dict[str, None] | None = {}
         self._closed = threading.Event()
         self._watch: threading.Thread | None = None
 
     @property
     def is_slow(self) -> bool:
-        """Whether each worker needs a new interpreter."""
+        """Whether workers start as new interpreters, because no fork server is available."""
         return not self._possible
 
     def prepare(self, prestarted: PrestartedInterpreter | None = None) -> None:
-        """Start the fork server, since workers will be needed soon. Use the prestarted interpreter
-        if it has the same settings."""
-        with self._lock, contextlib.suppress(OSError):  # reported when a worker is wanted
+        """Start the fork server in advance, reusing ``prestarted`` if its settings still match."""
+        # A failure is reported later, when a worker is needed.
+        with self._lock, contextlib.suppress(OSError):
             self._general_server(prestarted)
 
     def preload(self, packages: Sequence[str]) -> None:
-        """Begin to import packages that the script's workers will probably need, unless a fork
-        server has others already."""
+        """Start preloading packages that the script's workers will probably need.
+
+        No fork server is started if a preloading one already exists.
+        """
         with self._lock:
             self._note_packages(packages)
             if packages and self._in_script and not self._servers_with_packages():
                 self._preloaded_server(" ".join(packages).encode())
 
     def _note_packages(self, packages: Sequence[str]) -> None:
-        """Let the next spare interpreters import these packages of the script."""
+        """Add packages to the list that an embedded node's spare interpreters preload."""
         if self._in_script and self._packages is not None:
             self._packages = self._packages | dict.fromkeys(packages)
 
@@ -152,14 +156,16 @@ class WorkerSpawner:
         *,
         is_spare: bool = False,
     ) -> SpawnedProcess:
-        """Start a process that runs ``workers/child/worker.py`` with these descriptors, for a job
-        with these imports. With None, it begins without any packages. ``is_spare``: no job waits
-        for it yet.
+        """Start a process that runs ``workers/child/worker.py`` with the given file descriptors.
+
+        Args:
+            imports: the job's import list, or None to start without any preloaded packages.
+            is_spare: whether the worker is started in advance, with no job waiting for it.
 
         Raises:
             OSError: the process cannot be started.
         """
-        # Needless imports would cost time, and could run a user's file with a module's name.
+        # Unnecessary imports would cost time, and could run a user's file that shadows a module.
         with_pipelines = not self._in_script or _PIPELINE_MODULE in sys.modules
         with self._lock:
             while (
@@ -170,10 +176,12 @@ class WorkerSpawner:
                     forked = fork_server.fork(
                         connection.fileno(), lifeline.child_end, errors, with_pipelines
                     )
-                except ConnectionError:  # it has just ended
+                except ConnectionError:
+                    # The fork server has just exited. Reap it, and try again with a new one.
                     if not fork_server.await_end():
                         break
-                except OSError:  # it has too many requests
+                except OSError:
+                    # The fork server has too many pending requests. Fall back to an interpreter.
                     break
                 else:
                     fork_server.users += 1
@@ -193,10 +201,12 @@ class WorkerSpawner:
         return interpreter
 
     def _watch_memory(self) -> None:
-        """Do for interpreters what a fork server does for its forks."""
+        """Run the OOM guard for workers with their own interpreter. Fork servers guard their
+        forks."""
         if (room := CgroupMemory()).look() is None:
             return
-        from map_reduce.workers.oom_guard import OomGuard  # late: few nodes need it here
+        # Imported lazily, because few nodes run the guard in their own process.
+        from map_reduce.workers.oom_guard import OomGuard
 
         guard = OomGuard(room)
         while (wait_s := guard.wait_s) is not None and not self._closed.wait(wait_s):
@@ -205,8 +215,11 @@ class WorkerSpawner:
             guard.check(living)
 
     def learn(self, job: JobKey, imported: Imported) -> None:
-        """Note that a job has imported these modules, which took long. If another job with the same
-        imports has done so before, start a fork server that begins with them."""
+        """Record the modules that a job was slow to import.
+
+        If another job with the same import list has loaded them too, start a fork server that
+        preloads them.
+        """
         if job.is_limited or not (self._in_script or job.imports):
             return
         allowed = select_preloadable(imported.names) if self._in_script else PRELOADABLE_MODULES
@@ -228,13 +241,14 @@ class WorkerSpawner:
             )
             if repeated and not is_covered and preload.is_possible and self._possible:
                 variables = None if self._in_script else imported.variables
-                with contextlib.suppress(OSError):  # workers import the packages themselves
+                # If the server cannot start, workers import the packages themselves.
+                with contextlib.suppress(OSError):
                     preload.loading = ForkServer(self.launch, None, [*preload.repeated], variables)
             self._free_memory()
 
     def has_packages(self, imports: bytes) -> bool:
-        """Whether a process for a job with these imports begins with packages, unlike those that
-        were started for any job."""
+        """Return whether a job with these imports would get other preloaded packages than a
+        spare."""
         if not imports:
             return False
         with self._lock:
@@ -242,7 +256,7 @@ class WorkerSpawner:
             return own is not None and own is not self._preloaded_server(b"")
 
     def _preloaded_server(self, imports: bytes) -> ForkServer | None:
-        """Return the fork server that has preloaded what such jobs need. Call with the lock
+        """Return the preloading fork server for a job's imports, if any. Call with the lock
         held."""
         if imports in self._preloads:
             self._preloads[imports] = self._preloads.pop(imports)
@@ -254,7 +268,8 @@ class WorkerSpawner:
         return preload.fork_server
 
     def _refresh(self, preload: _Preload) -> None:
-        """Note which of its fork servers have become ready, have ended, or are out of date."""
+        """Promote a preloading server that has become ready, and retire dead or outdated
+        servers."""
         loading = preload.loading
         fork_server = preload.fork_server
         if loading is not None and loading.status is not None:
@@ -275,8 +290,10 @@ class WorkerSpawner:
                 self._retire(fork_server)
 
     def _choose_for_script(self, imports: bytes) -> ForkServer | None:
-        """Return the fork server for a job that names these packages. If it is still importing, it
-        forks when it has ended that."""
+        """Return the preloading fork server for an embedded node's job with these imports.
+
+        The server may still be importing, in which case it forks once it has finished.
+        """
         for preload in [*self._preloads.values()]:
             self._refresh(preload)
         own = self._preloads.setdefault(imports, _Preload())
@@ -284,24 +301,28 @@ class WorkerSpawner:
         if (serving := self._find_serving(packages)) is not None or not packages:
             return serving
         if own.is_possible and self._possible and self._failures < AWAITED_FAILURES_MAX:
-            with contextlib.suppress(OSError):  # workers import the packages themselves
+            # If the server cannot start, workers import the packages themselves.
+            with contextlib.suppress(OSError):
                 return own.loading or self._load(own, packages)
         return self._find_serving(())
 
     def _find_serving(self, packages: Sequence[str]) -> ForkServer | None:
-        """Return a fork server that is ready with these packages. The one with the most modules is
-        best, since a job's items can need further ones."""
+        """Return a ready fork server that has preloaded these packages, or None.
+
+        Prefer the server with the most modules, because a job's items may need additional ones.
+        """
         servers = (preload.fork_server for preload in self._preloads.values())
         able = [server for server in servers if server is not None and server.has(packages)]
         return max(able, key=lambda server: len(server.modules), default=None)
 
     def _load(self, own: _Preload, packages: Sequence[str]) -> ForkServer:
-        """Return a fork server that is importing these packages. Raises OSError."""
+        """Find, extend or start a fork server that imports these packages. Can raise OSError."""
         needed = _list_modules(packages)
         for server in reversed(self._servers_with_packages()):
             others = server.modules.keys() - needed
             if server.is_importing and len(others) > len(needed):
-                continue  # a new one is ready sooner
+                # A new server would be ready sooner than this one.
+                continue
             if server.has(packages):
                 return server
             if server.users == len(server.spares):
@@ -314,11 +335,15 @@ class WorkerSpawner:
         return server
 
     def _free_memory(self) -> None:
-        """End the fork servers with packages that were not used for longest, if there are too many
-        or they take too much memory. Call with the lock held."""
+        """Evict the least recently used preloading servers if there are too many or they are too
+        large.
+
+        Call with the lock held.
+        """
         if self._in_script and len(self._servers_with_packages()) <= PRELOADED_SERVERS_MAX:
             return
-        from map_reduce.execution.shuffle.memory import memory_of_machine  # late: seldom needed
+        # Imported lazily, because it is seldom needed.
+        from map_reduce.execution.shuffle.memory import memory_of_machine
 
         while len(self._preloads) > IMPORT_SETS_MAX:
             oldest = next(iter(self._preloads))
@@ -333,7 +358,9 @@ class WorkerSpawner:
             is_too_much = sum(used) > memory_of_machine() // PRELOAD_MEMORY_SHARE
             if not is_too_much and len(used) <= PRELOADED_SERVERS_MAX:
                 return
-            holders[0].is_possible = len(holders) > 1  # else it is too large by itself
+            # If this is the only entry, it exceeds the budget on its own, so never preload it
+            # again.
+            holders[0].is_possible = len(holders) > 1
             self._end_preload(holders[0])
 
     def _end_preload(self, preload: _Preload) -> None:
@@ -341,10 +368,10 @@ class WorkerSpawner:
             self._retire(fork_server)
 
     def is_fresh(self, process: SpawnedProcess, job: JobKey) -> bool:
-        """Whether a process started now for this job would inherit the same state.
+        """Return whether a new worker for this job would inherit the same state as ``process``.
 
-        They are compared once for each job. That takes several system calls, and each of them waits
-        if another thread of the script holds the interpreter's lock.
+        A fork server's state is compared only once per job. The comparison takes several system
+        calls, and each of them can wait for the GIL if another thread of the script holds it.
         """
         if isinstance(process, ForkedProcess):
             fork_server = process.fork_server
@@ -370,16 +397,15 @@ class WorkerSpawner:
         return process.is_fresh()
 
     def release_process(self, process: SpawnedProcess) -> None:
-        """Release a process that has ended, or whose end is not awaited."""
+        """Release the resources of a worker that has exited or was abandoned."""
         if isinstance(process, ForkedProcess):
             fork_server = process.fork_server
             overdue = process.is_overdue
             with self._lock:
                 fork_server.users -= 1
                 fork_server.spares.discard(process)
-                if (
-                    overdue and fork_server not in self._retired
-                ):  # for example because it is suspended
+                # A fork server that fails to fork in time may be suspended, so replace it.
+                if overdue and fork_server not in self._retired:
                     self._retire(fork_server)
                 elif fork_server in self._retired and not fork_server.users:
                     self._retired.discard(fork_server)
@@ -390,7 +416,7 @@ class WorkerSpawner:
         process.close()
 
     def close(self) -> None:
-        """End the fork servers. All workers must have been released."""
+        """Terminate all fork servers. All workers must have been released first."""
         with self._lock:
             self._possible = False
             for fork_server in self._fork_servers():
@@ -403,8 +429,11 @@ class WorkerSpawner:
             self._watch.join()
 
     def disown(self) -> None:
-        """Release the fork servers in a fork of this process, where the lock may be held for
-        ever."""
+        """Close the inherited connections to the fork servers. Call in a forked child of the node.
+
+        This does not take the lock, because another thread may have held it at the time of the
+        fork.
+        """
         for fork_server in self._fork_servers():
             fork_server.disown()
 
@@ -416,12 +445,17 @@ class WorkerSpawner:
         return [*general, *self._servers_with_packages(), *self._retired]
 
     def _general_server(self, prestarted: PrestartedInterpreter | None = None) -> ForkServer | None:
-        """The fork server to fork from, or None if there can be none. Call with the lock held."""
+        """Return the general-purpose fork server, starting or replacing it if necessary.
+
+        Returns None if fork servers are unavailable. Call with the lock held.
+        """
         fork_server = self._fork_server
         if fork_server is not None and (status := fork_server.status) is not None:
             if status >= 0 or not fork_server.is_serving:
                 self._give_up(fork_server, status)
-            else:  # it was killed from outside; supervisors send SIGTERM to all processes at once
+            else:
+                # The server was killed externally. SIGTERM is not worth a warning, because process
+                # supervisors send it to all processes of a service.
                 level = logging.INFO if status == -signal.SIGTERM else logging.WARNING
                 log.log(level, "the fork server stopped: %s", describe_exit(status))
                 self._retire(fork_server)
@@ -432,7 +466,7 @@ class WorkerSpawner:
         return self._fork_server
 
     def _retire(self, fork_server: ForkServer) -> None:
-        """Start no more processes from this fork server."""
+        """Stop forking from this server, and terminate it once it has no workers."""
         if fork_server is self._fork_server:
             self._fork_server = None
         self._detach(fork_server)
