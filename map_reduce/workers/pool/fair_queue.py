@@ -140,8 +140,8 @@ class FairQueue:
             return False
         if share is not None and self._enforces_shares and not self._is_short(share):
             is_slow = share.was_preempted or share.long_tasks(self._now_s())
-            kept = sum(other.slots_missing for other in self._shares.values())
-            if is_slow and self.running + kept >= self._slots:
+            reserved = sum(other.slots_missing for other in self._shares.values())
+            if is_slow and self.running + reserved >= self._slots:
                 return False
         return not job.gpus or self._has_gpus_for(job)
 
@@ -359,8 +359,10 @@ def _spare(share: JobShare) -> list[Assignment]:
 def _preempt(share: JobShare, now_s: float) -> list[Assignment]:
     """Preempt a job's divisible long tasks in excess of its share, and return them."""
     surplus = sum(not task.is_preempted for task in share.running) - share.slots
-    able = [task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted]
-    chosen = able[: max(0, surplus)]
+    eligible = [
+        task for task in share.long_tasks(now_s) if task.is_divisible and not task.is_preempted
+    ]
+    chosen = eligible[: max(0, surplus)]
     for task in chosen:
         task.is_preempted = True
         share.was_preempted = True

@@ -205,4 +205,5 @@ def divide_slots(shares: Sequence[JobShare], slots: float, gpus: int, now_s: flo
     )
     for share, count in zip(shares, given, strict=True):
         had_gpus = share.keeps_gpus or bool(share.job.gpus and share.slots)
-        share.slots, share.keeps_gpus = count, had_gpus and not are_gpus_given
+        share.slots = count
+        share.keeps_gpus = had_gpus and not are_gpus_given

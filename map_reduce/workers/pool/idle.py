@@ -211,7 +211,8 @@ class IdleWorkers:
                 self._shares.give_back(share)
             raise
         with self._changed:
-            worker.gpus, self._share_of[worker] = share.gpus, share
+            worker.gpus = share.gpus
+            self._share_of[worker] = share
             self._assign(worker, job)
         return worker
 
@@ -350,12 +351,14 @@ class IdleWorkers:
         self._in_use.add(worker)
         self._want_spares(len(self._in_use))
         if worker.job is None:
-            worker.job, worker.threads = job, self._shares.threads(job)
+            worker.job = job
+            worker.threads = self._shares.threads(job)
             worker.number = next(n for n in itertools.count(1) if n not in self._numbers)
             self._numbers.add(worker.number)
             now_s = time.monotonic()
-            rest_s = REFILL_DELAY_S if now_s - self._taken_s > BURST_S else 0.0
-            self._taken_s, self._refill_s = now_s, now_s + rest_s
+            delay_s = REFILL_DELAY_S if now_s - self._taken_s > BURST_S else 0.0
+            self._taken_s = now_s
+            self._refill_s = now_s + delay_s
             self._changed.notify()
 
     @functools.cached_property

@@ -193,7 +193,8 @@ class OutputReader:
         for stream in self._streams():
             if stream.incomplete:
                 yield self._take_line(stream, order)
-        self._place, self._run = 0, next(_RUNS)
+        self._place = 0
+        self._run = next(_RUNS)
 
     def _take_record(self, order: StartAttempt) -> WrittenLine:
         encoded, _, line = self._record.partition(b"\n")
@@ -220,7 +221,7 @@ class OutputReader:
         raw: bytes = b"",
         record: CarriedRecord | None = None,
     ) -> WrittenLine:
-        place = self._place
+        line_index = self._place
         if text or record is None:
             self._place += 1
         attempt = order.attempt
@@ -230,7 +231,7 @@ class OutputReader:
             task=0 if self._loading else attempt.task,
             first=0 if self._loading else self._piece.get(attempt, attempt.first),
             number=attempt.number,
-            place=place,
+            place=line_index,
             at_s=time.time(),
             text=text,
             is_output=is_output,

@@ -46,7 +46,8 @@ class ShareHistory:
         share = JobShare(job, weight, now_s, least_used_s(present, now_s))
         absence = self._absent.pop(job, None)
         if absence is not None and now_s - absence.since_s < RETURN_S_MAX:
-            share.was_preempted, share.slots = True, absence.slots
+            share.was_preempted = True
+            share.slots = absence.slots
             share.level_s += absence.lead_s
         else:
             share.set_first_turn(present, self._small_jobs_s.get(job.gpus > 0, 0) - share.level_s)

@@ -312,8 +312,8 @@ class WorkerSpawner:
         Prefer the server with the most modules, because a job's items may need additional ones.
         """
         servers = (preload.fork_server for preload in self._preloads.values())
-        able = [server for server in servers if server is not None and server.has(packages)]
-        return max(able, key=lambda server: len(server.modules), default=None)
+        matching = [server for server in servers if server is not None and server.has(packages)]
+        return max(matching, key=lambda server: len(server.modules), default=None)
 
     def _load(self, own: _Preload, packages: Sequence[str]) -> ForkServer:
         """Find, extend or start a fork server that imports these packages. Can raise OSError."""
