@@ -1,4 +1,4 @@
-"""Reads a clock that the tools of tests, such as freezegun, do not replace."""
+"""Provides a clock that test tools such as freezegun do not patch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from map_reduce.system.processes import awake_s
 
 
 def unpatched_monotonic() -> float:
-    """Return the seconds of a monotonic clock. They cannot be compared with ``time.monotonic``."""
+    """Return a monotonic time in seconds. It is not comparable with ``time.monotonic()``."""
     if sys.platform == "win32":
         return awake_s()
     return time.clock_gettime(time.CLOCK_MONOTONIC)

@@ -1,4 +1,4 @@
-"""The standard streams of a command."""
+"""Configures the standard streams of command-line programs."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ from map_reduce.system import IS_WINDOWS
 
 
 def write_output_as_utf8() -> None:
-    """Give files and pipes the same bytes on all systems. Windows would use a code page that lacks
-    most characters, unless PYTHONIOENCODING names another encoding, which then stays."""
+    """Make redirected stdout and stderr use UTF-8 and LF line endings on Windows.
+
+    Files and pipes then receive the same bytes on all systems. By default, Windows uses a code page
+    that cannot encode most characters. An explicit PYTHONIOENCODING takes precedence.
+    """
     if IS_WINDOWS and not os.environ.get("PYTHONIOENCODING"):
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper) and not stream.isatty():

@@ -1,16 +1,16 @@
-"""Measure the processors and the memory that this process can use.
+"""Measures the processors and memory that are available to this process.
 
-Besides the machine itself, control groups of containers, services and users set limits. A group's
-limits also hold for the groups inside it, so the lowest limit of all parents counts. Linux has two
-versions of control groups, and a machine can use both at once::
+Besides the hardware, the cgroups of containers, services and users impose limits. A cgroup's limits
+also apply to its descendants, so the effective limit is the lowest one among all ancestors. Linux
+has two cgroup versions, and a machine can use both simultaneously::
 
-    version 1    /sys/fs/cgroup/memory/GROUP/memory.limit_in_bytes     a tree for each controller
-    version 2    /sys/fs/cgroup/GROUP/memory.max                       one tree
+    version 1    /sys/fs/cgroup/memory/GROUP/memory.limit_in_bytes     one tree per controller
+    version 2    /sys/fs/cgroup/GROUP/memory.max                       a single tree
 
-A node can also be given a limit that no control group enforces (``map-reduce node --memory``). It
-is treated like that of a group, whose use of memory is measured process by process.
+A node can also have a memory limit that no cgroup enforces (``map-reduce node --memory``). It is
+treated like a cgroup limit, with the usage summed over the node's processes.
 
-Where there is no ``/proc``, psutil measures.
+On systems without ``/proc``, psutil provides the measurements.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.names import host_name
 
 PROC = "/proc" if IS_LINUX else os.devnull
-"""Elsewhere a folder of this name could hold anything."""
+"""Mount point of procfs. Other systems get an invalid folder, as their /proc could be anything."""
 
 GROUPS = Path("/sys/fs/cgroup")
 PROCESS_CGROUPS = Path(PROC, "self/cgroup")
@@ -38,7 +38,7 @@ MEMINFO = Path(PROC, "meminfo")
 STATM = f"{PROC}/self/statm"
 
 SPARE_SHARE = 0.1
-"""The share of the machine's memory to leave free for other programs."""
+"""Fraction of the machine's memory to leave free for other programs."""
 
 CROWDED_SHARE, CROWDED_BYTES_MAX = 4, 512 << 20
 """Processes without work end if less than this part of the memory is left, and less than this."""
@@ -50,7 +50,7 @@ their node, which may have been started with a score of its own."""
 CHILDREN_INTERVAL_S = 5.0
 
 NODE_MEMORY_VARIABLE = "MAP_REDUCE_NODE_MEMORY"
-"""Tells the processes of a node its process id, and the MiB that all of them share."""
+"""Environment variable with a node's pid and the memory limit, in MiB, that its processes share."""
 
 _LOCAL_FILE_SYSTEMS = frozenset(
     ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "tmpfs", "ramfs", "overlay")
@@ -63,7 +63,7 @@ _NETWORK_FILE_SYSTEMS = frozenset(
 
 @functools.cache
 def load_psutil() -> Any:
-    """Return psutil, or None: on Linux it is no dependency."""
+    """Return the psutil module, or None if it is not installed. It is optional on Linux."""
     try:
         import psutil
     except ImportError:
@@ -78,8 +78,8 @@ def _physical_bytes() -> int:
 
 
 def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
-    """Return the number of processors that this process can use, at least one; a part of one counts
-    as one."""
+    """Return the number of processors available to this process. Fractional quotas are rounded
+    up."""
     if hasattr(os, "sched_getaffinity"):
         count = len(os.sched_getaffinity(0))
     else:
@@ -89,31 +89,33 @@ def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> in
 
 
 def processor_share(workers: int) -> int:
-    """Return how many processors each of the ``workers`` gets, which is at least one."""
+    """Return the number of processors per worker, which is at least one."""
     return max(1, processors() // max(1, workers))
 
 
 def find_gpus(setting: str = "", devices: str = "/dev") -> tuple[str, ...]:
-    """Return the GPUs that this process can give to workers, as CUDA names them.
+    """Return the CUDA names of the GPUs that this process can assign to workers.
 
     Args:
-        setting: their names with commas between them, or "none"; "": find them.
+        setting: a comma-separated list of names, "none", or "" to detect the GPUs.
     """
     listed = setting or os.environ.get("CUDA_VISIBLE_DEVICES")
     if listed is None:
         files = os.listdir(devices) if os.access(devices, os.R_OK) else []
         count = sum(name.startswith("nvidia") and name[6:].isdecimal() for name in files)
-        return tuple(map(str, range(count)))  # CUDA counts from 0, whatever a container was given
+        # CUDA numbers GPUs from 0, regardless of which devices a container was given.
+        return tuple(map(str, range(count)))
     gpus: dict[str, None] = {}
     for name in listed.replace(",", " ").split():
         if not (name.isdecimal() or name.startswith(("GPU-", "MIG-"))):
-            break  # as CUDA does, for example at -1
+            # Like CUDA, ignore everything from the first invalid name on, such as -1.
+            break
         gpus[name] = None
     return tuple(gpus)
 
 
 def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
-    """Return the machine's memory, or this process's limit if it is lower."""
+    """Return the machine's total memory, or this process's memory limit if that is lower."""
     machine = _physical_bytes()
     names = ("memory.max", "memory.high", "memory.limit_in_bytes")
     bounds = [
@@ -127,13 +129,13 @@ def memory_bytes(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> 
 
 
 def is_machine_low_on_memory() -> bool:
-    """Whether little memory is left on the machine; False if unknown."""
+    """Return whether the machine's available memory is below ``SPARE_SHARE``. False if unknown."""
     available_bytes, total_bytes = read_machine_memory()
     return available_bytes < SPARE_SHARE * total_bytes
 
 
 def read_machine_memory() -> tuple[float, float]:
-    """The machine's available and total bytes; infinite if unknown."""
+    """Return the machine's available and total memory in bytes, or infinity if unknown."""
     try:
         with io.BufferedReader(io.FileIO(MEMINFO)) as file:
             numbers = dict(line.split()[:2] for line in file)
@@ -146,12 +148,13 @@ def read_machine_memory() -> tuple[float, float]:
 
 
 def read_process_memory(pid: int) -> int:
-    """Return how many bytes of memory a process uses; 0 if unknown or it has ended.
+    """Return a process's memory usage in bytes, or 0 if it is unknown or the process has exited.
 
-    Mapped files on disk do not count: processes share them, and the kernel can drop their pages.
+    File-backed pages are excluded, because processes share them and the kernel can reclaim them.
     """
     try:
-        with io.FileIO(f"{PROC}/{pid}/status") as file:  # a user's test can mock ``open``
+        # Avoid the built-in open(), which a user's tests may have mocked.
+        with io.FileIO(f"{PROC}/{pid}/status") as file:
             lines = file.readall().splitlines()
     except OSError:
         return 0 if os.path.exists(STATM) else _ask_psutil(pid)
@@ -167,14 +170,17 @@ def _ask_psutil(pid: int) -> int:
 
 
 def _own_bytes(process: Any) -> int:
-    """On Windows, ``vms`` is the private memory, used or not. On macOS, mapped files count too."""
+    """Return the private memory that a ``psutil.Process`` uses, in bytes.
+
+    On Windows, ``vms`` is the private memory, whether or not it is in use. On macOS, the result
+    includes mapped files.
+    """
     memory = process.memory_info()
     return int(min(memory.rss - getattr(memory, "shared", 0), memory.vms))
 
 
 def find_memory_probe() -> Callable[[], int] | None:
-    """Return a quick function like :func:`read_process_memory` for this process, if there is
-    one."""
+    """Return a fast function that measures this process's memory usage, or None if unavailable."""
     if os.path.exists(STATM):
         page = os.sysconf("SC_PAGE_SIZE")
         return lambda: _read_private_pages() * page
@@ -196,7 +202,8 @@ def _read_private_pages() -> int:
 @functools.cache
 def _load_malloc_trim() -> Callable[[int], int] | None:
     try:
-        import ctypes  # late: few processes need it, and Python can be built without it
+        # Imported lazily, because few processes need ctypes and Python can be built without it.
+        import ctypes
 
         return ctypes.CDLL(None).malloc_trim if IS_LINUX else None
     except (ImportError, OSError, AttributeError):
@@ -204,14 +211,13 @@ def _load_malloc_trim() -> Callable[[int], int] | None:
 
 
 def trim_heap() -> None:
-    """Return freed memory to the system, also from the middle of the heap. Only glibc has to be
-    asked for that."""
+    """Return freed heap memory to the operating system. Only glibc needs this explicit call."""
     if (trim := _load_malloc_trim()) is not None:
         trim(0)
 
 
 def oom_score_of_workers() -> int:
-    """The score of the workers that this process starts. Raises OSError if there are none."""
+    """Return the ``oom_score_adj`` for this process's workers. Raises OSError if unsupported."""
     file = os.open(f"{PROC}/self/oom_score_adj", os.O_RDONLY)
     try:
         return min(OOM_SCORE_MAX, int(os.read(file, 16)) + OOM_SCORE_MORE)
@@ -220,8 +226,9 @@ def oom_score_of_workers() -> int:
 
 
 def raise_oom_score() -> None:
-    """Make the kernel end this process before its parent when memory runs out."""
-    with suppress(OSError):  # not Linux, or not allowed: the kernel chooses itself
+    """Make the OOM killer prefer this process to its parent."""
+    # This is best effort: it fails on systems other than Linux, or without permission.
+    with suppress(OSError):
         score = b"%d" % oom_score_of_workers()
         file = os.open(f"{PROC}/self/oom_score_adj", os.O_WRONLY)
         try:
@@ -231,8 +238,10 @@ def raise_oom_score() -> None:
 
 
 def count_children_at_times() -> int:
-    """Count the child processes. psutil looks at all processes for that, so the number can be some
-    seconds old."""
+    """Return the number of child processes, cached for up to ``CHILDREN_INTERVAL_S``.
+
+    The result is cached because psutil has to scan all processes.
+    """
     if not {"subprocess", "multiprocessing"} & sys.modules.keys():
         return 0
     return _count_children(time.monotonic() // CHILDREN_INTERVAL_S)
@@ -245,17 +254,18 @@ def _count_children(interval: float) -> int:
 
 
 def identity() -> str:
-    """Return a name that no other machine has, and that a change of the network does not change."""
+    """Return an identifier that is unique to this machine and unaffected by network changes."""
     boot_id = _read_system_file(f"{PROC}/sys/kernel/random/boot_id").strip()
     return boot_id or _read_boot_id_of_macos() or host_name()
 
 
 @functools.cache
 def _read_boot_id_of_macos() -> str:
-    """Return "" on other systems, and if it is unknown."""
+    """Return the macOS boot session UUID, or "" if it is unavailable or this is another system."""
     if IS_MACOS:
         with suppress(ImportError, AttributeError, OSError):
-            import ctypes  # late: only macOS needs it
+            # Imported lazily, because only macOS needs it.
+            import ctypes
 
             value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
             arguments = value, ctypes.byref(size), None, ctypes.c_size_t(0)
@@ -266,25 +276,27 @@ def _read_boot_id_of_macos() -> str:
 
 @functools.cache
 def find_file_server(device: int) -> str:
-    """Return the source of a network file system, such as "files:/home"; "" for other devices, and
-    on other systems than Linux."""
+    """Return the mount source of a network file system, such as "files:/home".
+
+    Returns "" for other devices, and on systems other than Linux.
+    """
     kind, source = _find_mount(device)
     return source if kind in _NETWORK_FILE_SYSTEMS else ""
 
 
 def may_be_shared(device: int) -> bool:
-    """Whether other machines may use this device too. Only Linux can tell."""
+    """Return whether other machines might also mount this device. Always False except on Linux."""
     kind, _ = _find_mount(device)
     return bool(kind) and kind not in _LOCAL_FILE_SYSTEMS
 
 
 def is_known_to_be_local(device: int) -> bool:
-    """Whether it is certain that no other machine uses this device."""
+    """Return whether the device is known to be used only by this machine."""
     return sys.platform == "linux" and not may_be_shared(device)
 
 
 def _find_mount(device: int) -> tuple[str, str]:
-    """Return the type and the source of a device's file system; both are "" if it is not listed."""
+    """Return the type and mount source of a device's file system, or empty strings if unknown."""
     for mount in _read_system_file(f"{PROC}/self/mountinfo").split("\n"):
         where, _, what = (part.split(" ") for part in mount.partition(" - "))
         if what[0] and where[2] == f"{os.major(device)}:{os.minor(device)}":
@@ -293,7 +305,7 @@ def _find_mount(device: int) -> tuple[str, str]:
 
 
 def find_mapped_file(address: int) -> str:
-    """Return the present path of the file that is mapped at this address; "" if it is unknown."""
+    """Return the current path of the file mapped at a memory address, or "" if it is unknown."""
     for line in _read_system_file(f"{PROC}/self/maps").split("\n")[:-1]:
         start, end = (int(part, 16) for part in line.partition(" ")[0].split("-"))
         if start <= address < end:
@@ -305,12 +317,13 @@ def _read_system_file(path: str) -> str:
     try:
         with open(path, "rb") as file:
             return os.fsdecode(file.read())
-    except OSError:  # not Linux
+    except OSError:
+        # Only Linux has these files.
         return ""
 
 
 def read_command_line(pid: int) -> str:
-    """Return the arguments of a process, with spaces between them; "" if it has ended."""
+    """Return a process's command line as a space-separated string, or "" if it has exited."""
     if os.path.exists(STATM):
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
             return os.fsdecode(Path(f"{PROC}/{pid}/cmdline").read_bytes()).replace("\0", " ")
@@ -321,14 +334,14 @@ def read_command_line(pid: int) -> str:
 
 
 class MemoryHeadroom(NamedTuple):
-    """The limit of a control group, and how much memory is left below it."""
+    """A cgroup's memory limit, and the amount of memory that is still free under that limit."""
 
     left_bytes: int
     limit_bytes: int
 
 
 class _NodeProcesses(NamedTuple):
-    """A node, its fork servers and their workers, and the memory that they share."""
+    """A node's process tree, including fork servers and workers, with their shared memory limit."""
 
     pid: int
     limit_bytes: int
@@ -345,8 +358,11 @@ class _NodeProcesses(NamedTuple):
         return [self.pid, *children, *(pid for child in children for pid in _list_children(child))]
 
     def look(self) -> MemoryHeadroom:
-        """The quick measure counts shared pages once for each process. The exact one takes
-        milliseconds for each gigabyte, so it is used only if the quick one leaves little room."""
+        """Measure the free memory under the node's limit.
+
+        The fast estimate counts shared pages once per process. The exact measurement takes
+        milliseconds per gigabyte, so it is used only if the estimate shows little free memory.
+        """
         pids = self.processes()
         left_bytes = self.limit_bytes - sum(map(read_process_memory, pids))
         if left_bytes < self.limit_bytes // CROWDED_SHARE:
@@ -357,14 +373,15 @@ class _NodeProcesses(NamedTuple):
 def _list_children(pid: int) -> list[int]:
     try:
         threads = os.listdir(f"{PROC}/{pid}/task")
-    except OSError:  # it has just ended
+    except OSError:
+        # The process has just exited.
         return []
     lists = (_read_system_file(f"{PROC}/{pid}/task/{thread}/children") for thread in threads)
     return [int(child) for children in lists for child in children.split()]
 
 
 def _read_proportional_memory(pid: int) -> int:
-    """Like :func:`read_process_memory`, but a shared page is divided among its processes."""
+    """Return a process's memory usage, dividing shared pages among the processes that map them."""
     lines = _read_system_file(f"{PROC}/{pid}/smaps_rollup").splitlines()
     sizes_kb = dict(line.split()[:2] for line in lines if line.endswith(" kB"))
     if "Pss:" not in sizes_kb:
@@ -373,10 +390,10 @@ def _read_proportional_memory(pid: int) -> int:
 
 
 class CgroupMemory:
-    """Measures how much memory the process's control groups leave at present.
+    """Measures the free memory under this process's cgroup limits.
 
-    File contents that the kernel keeps in memory count as free, since it drops them when memory is
-    needed. So does the swap space that a group can use.
+    The page cache counts as free, because the kernel reclaims it on demand. So does any swap space
+    that the cgroup can use.
     """
 
     def __init__(self, groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> None:
@@ -392,7 +409,8 @@ class CgroupMemory:
         self._node = node if node and node.limit_bytes < min(limits) else None
 
     def look(self) -> MemoryHeadroom | None:
-        """Return the headroom of the fullest group; None if no group is known to have a limit."""
+        """Return the headroom of the cgroup with the least free memory, or None if none has a
+        limit."""
         headrooms = [self._node.look()] if self._node else []
         for group in self._groups:
             limit = group.number(group.limit)
@@ -402,16 +420,17 @@ class CgroupMemory:
         return min(headrooms, default=None)
 
     def processes(self) -> list[int]:
-        """The processes in this process's own group; none if the system does not tell."""
+        """Return the pids in this process's cgroup, or an empty list if they are unavailable."""
         if self._node:
             return self._node.processes()
-        with suppress(OSError):  # as for groups of threads
+        # Reading cgroup.procs can fail, for example in a threaded cgroup.
+        with suppress(OSError):
             return self._groups[0].processes() if self._groups else []
         return []
 
 
 def is_memory_tight(room: CgroupMemory) -> bool:
-    """Whether so much memory is used that processes without work should end."""
+    """Return whether free memory is so low that idle workers should be terminated."""
     now = room.look()
     if now is None:
         return is_machine_low_on_memory()
@@ -419,14 +438,14 @@ def is_memory_tight(room: CgroupMemory) -> bool:
 
 
 def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
-    """Whether another process of this size fits, and memory is not tight already."""
+    """Return whether a new process of ``size_bytes`` fits, and memory is not already tight."""
     now = room.look()
     left_bytes = min(read_machine_memory()[0], math.inf if now is None else now.left_bytes)
     return size_bytes < left_bytes and not is_memory_tight(room)
 
 
 class _CgroupV2:
-    """The memory of a control group of version 2."""
+    """Reads the memory statistics of a version 2 cgroup."""
 
     limit = "memory.max"
     used = "memory.current"
@@ -436,7 +455,7 @@ class _CgroupV2:
         self._folder = folder
 
     def number(self, name: str, default: float = math.inf) -> float:
-        """The number in a file, if there is one."""
+        """Return the number in one of the cgroup's files, or ``default`` if there is none."""
         return next(iter(_read_numbers(self._folder / name)), default)
 
     def processes(self) -> list[int]:
@@ -455,7 +474,7 @@ class _CgroupV2:
 
 
 class _CgroupV1(_CgroupV2):
-    """The memory of a control group of version 1, which limits memory and swap together."""
+    """Reads the memory statistics of a version 1 cgroup, whose swap limit includes memory."""
 
     limit = "memory.limit_in_bytes"
     used = "memory.usage_in_bytes"
@@ -473,7 +492,7 @@ def _free_swap() -> int:
 
 
 def _read_cpu_quotas(groups: Path, cgroup_file: Path) -> Iterator[float]:
-    """Yield the limits of processor time, in processors."""
+    """Yield the CPU quota of each enclosing cgroup, as a number of processors."""
     for folder in _find_cgroups("cpu", groups, cgroup_file):
         numbers = _read_numbers(folder / "cpu.max")
         numbers = numbers or [
@@ -485,11 +504,12 @@ def _read_cpu_quotas(groups: Path, cgroup_file: Path) -> Iterator[float]:
 
 
 def _find_cgroups(controller: str, groups: Path, cgroup_file: Path) -> Iterator[Path]:
-    """Yield the folders of the process's groups and of all their parents."""
+    """Yield the folders of this process's cgroups and all their ancestors."""
     try:
         lines = cgroup_file.read_text().splitlines()
     except OSError:
-        return  # not Linux
+        # Only Linux has cgroups.
+        return
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if not controllers:
@@ -500,14 +520,15 @@ def _find_cgroups(controller: str, groups: Path, cgroup_file: Path) -> Iterator[
         else:
             continue
         parts = [part for part in path.split("/") if part]
-        if ".." in parts:  # the group is outside this container's view
+        # A path with ".." means that the cgroup is outside this container's namespace.
+        if ".." in parts:
             parts = []
         for length in range(len(parts), -1, -1):
             yield root.joinpath(*parts[:length])
 
 
 def _read_numbers(file: Path) -> list[int]:
-    """Return the numbers in a file; none if there is no such file, or no limit ("max" or -1)."""
+    """Return the integers in a cgroup file, or [] if it is missing or unlimited ("max" or -1)."""
     try:
         words = file.read_text().split()
     except OSError:

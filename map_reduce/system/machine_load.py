@@ -1,4 +1,4 @@
-"""Measures how much of its processors and memory a machine uses."""
+"""Measures a machine's CPU and memory usage."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from map_reduce.system.machine import PROC, CgroupMemory, load_psutil, read_mach
 STAT = Path(PROC, "stat")
 
 INTERVAL_S_MIN = 1.0
-"""Over a shorter time, the kernel's ticks say little."""
+"""Minimum measurement interval. The kernel's tick counts are too coarse for shorter intervals."""
 
 
 class MachineLoad(NamedTuple):
-    """The use of a machine. A total of 0 means that the system does not tell."""
+    """A machine's CPU and memory usage. A total of 0 means that the value is unavailable."""
 
     processors_busy: float = 0.0
     processors: int = 0
@@ -27,7 +27,7 @@ class MachineLoad(NamedTuple):
 
 
 class LoadMeter:
-    """Measures the load since the previous measurement. Safe to use from many threads."""
+    """Measures the machine's load since the previous measurement. Thread-safe."""
 
     def __init__(self, stat: Path = STAT) -> None:
         self._stat = stat
@@ -37,7 +37,7 @@ class LoadMeter:
         self._load = MachineLoad()
 
     def measure(self) -> MachineLoad:
-        """Return the load; it can be a second old."""
+        """Return the machine's load. The result is cached for one second."""
         with self._lock:
             if time.monotonic() >= self._measured_s + INTERVAL_S_MIN:
                 self._measured_s = time.monotonic()
@@ -55,7 +55,8 @@ class LoadMeter:
 
 
 def _read_ticks(stat: Path) -> tuple[int, int] | None:
-    """Return the busy ticks and all ticks of all processors; None if they are unknown."""
+    """Return the busy and total ticks summed over all processors, or None if they are
+    unavailable."""
     try:
         with stat.open("rb") as file:
             ticks = [int(word) for word in file.readline().split()[1:9]]
@@ -70,7 +71,8 @@ def _read_ticks(stat: Path) -> tuple[int, int] | None:
 
 
 def _measure_memory() -> tuple[int, int]:
-    """Return used and all bytes: of a container that has a limit, or else of the machine."""
+    """Return the used and total memory in bytes: the container's if limited, or else the
+    machine's."""
     if (room := CgroupMemory().look()) is not None:
         return max(0, room.limit_bytes - room.left_bytes), room.limit_bytes
     available, total = read_machine_memory()

@@ -1,17 +1,17 @@
-"""Enforces the memory limit that a job sets for a worker process.
+"""Enforces a job's memory limit in a worker process.
 
-The limit is for memory in use. But Linux can only limit the memory that a process
-*reserves* (RLIMIT_DATA), and that can be much more: each thread reserves 8 MiB for its stack and
-mostly uses a few kB. So the kernel's limit is adjusted several times a second::
+The limit applies to memory in use. Linux can only limit the memory that a process *reserves*
+(RLIMIT_DATA), which can be much more: each thread reserves 8 MiB for its stack, but typically uses
+a few kB. The kernel's limit is therefore adjusted several times per second::
 
-    reserved and not used │ in use │ left of the limit │ the same again, for large reservations │
-                                                                                    kernel's limit
+    reserved but unused │ in use │ rest of the limit │ the limit again, for large reservations │
+                                                                                  kernel's limit
 
-If more memory is in use than allowed, nothing more can be reserved. Python then raises a
-MemoryError at that place.
+Once usage exceeds the limit, no more memory can be reserved, and Python raises a MemoryError at the
+allocation that fails.
 
-Other systems have no limit that works so. There the memory is measured just as often, and the main
-thread is interrupted with a MemoryError if too much is in use. A single call of native code can
+Other systems have no comparable kernel limit. There, usage is measured equally often, and the main
+thread is interrupted with a MemoryError if it is too high. A single call into native code can
 exceed the limit until it returns.
 """
 
@@ -28,25 +28,25 @@ if IS_LINUX:
     import resource
 
 SPARE_BYTES = 8 << 20
-"""Reserve above the limit, with which the interpreter itself can report the error."""
+"""Extra memory allowed beyond the limit, so that the interpreter can still report the error."""
 
 CLOSE_SHARE = 0.5
-"""If more than this share of the limit is in use, it is checked more often."""
+"""Fraction of the memory limit above which usage is checked more frequently."""
 
 CLOSE_CHECK_S = 0.005
 
 
 def lower_limit(first_mb: int, other_mb: int) -> int:
-    """The lower of two limits; 0 means no limit."""
+    """Return the lower of two memory limits, where 0 means unlimited."""
     return min(filter(None, (first_mb, other_mb)), default=0)
 
 
 class _KernelBound:
-    """Limits memory inside the ``with`` block, which the main thread runs.
+    """A context manager that limits memory usage with RLIMIT_DATA. Enter it in the main thread.
 
     Args:
-        mb_max: the limit in MiB; 0: no limit.
-        exempt_bytes: memory in use that does not count.
+        mb_max: the limit in MiB, or 0 for no limit.
+        exempt_bytes: the amount of used memory that does not count towards the limit.
     """
 
     def __init__(self, mb_max: int, exempt_bytes: int = 0) -> None:
@@ -54,7 +54,7 @@ class _KernelBound:
         self._bytes_max = mb_max << 20
         self._lock = threading.Lock()
         self._before: tuple[int, int] | None = None
-        self._stop_bytes = 0  # the kernel's limit while too much is in use
+        self._stop_bytes = 0  # the kernel's limit while usage is too high, otherwise 0
         self._is_close = False
 
     def __enter__(self) -> _KernelBound:
@@ -77,11 +77,12 @@ class _KernelBound:
                 resource.setrlimit(resource.RLIMIT_DATA, before)
 
     def pause_s(self, usual_s: float) -> float:
-        """How long to wait until the next check."""
+        """Return the delay before the next check, which is shorter when usage is near the limit."""
         return min(usual_s, CLOSE_CHECK_S) if self._is_close else usual_s
 
     def check(self) -> bool:
-        """Adjust the kernel's limit; return whether it could. Can be called from any thread."""
+        """Adjust the kernel's limit to the current usage, and return whether it did.
+        Thread-safe."""
         if not self._bytes_max:
             return False
         with self._lock:
@@ -90,7 +91,8 @@ class _KernelBound:
             try:
                 used, reserved = _in_use_and_reserved()
             except (OSError, MemoryError):
-                return False  # no descriptor or no memory is free: the limit stays as it is
+                # The process is out of file descriptors or memory. Keep the current limit.
+                return False
             used -= self._exempt_bytes
             self._is_close = used > CLOSE_SHARE * self._bytes_max
             if used <= self._bytes_max:
@@ -102,7 +104,10 @@ class _KernelBound:
             return True
 
     def raise_if_exceeded(self) -> None:
-        """For the handler of ``signals.INTERRUPT``."""
+        """Raise MemoryError if a check found the limit exceeded. Call from the interrupt handler.
+
+        This implementation does nothing, because the kernel enforces the limit.
+        """
 
     def _set(self, size_bytes: int) -> None:
         assert self._before is not None
@@ -112,9 +117,9 @@ class _KernelBound:
 
 
 class _MeasuredBound(_KernelBound):
-    """The same without the help of the kernel."""
+    """Limits memory usage by polling and interrupting the main thread, without kernel support."""
 
-    _main: int | None = None  # inside the block
+    _main: int | None = None  # the main thread's id, set only inside the with block
     _is_exceeded = False
 
     def __enter__(self) -> _MeasuredBound:
@@ -147,7 +152,7 @@ MemoryBound = _KernelBound if IS_LINUX else _MeasuredBound
 
 
 def _in_use_and_reserved() -> tuple[int, int]:
-    """Private memory in use and reserved, in bytes. Raises OSError."""
+    """Return this process's used and reserved private memory in bytes. Can raise OSError."""
     file = os.open(STATM, os.O_RDONLY)
     try:
         _, resident, shared, _, _, data, _ = map(int, os.read(file, 128).split())

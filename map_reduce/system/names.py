@@ -1,4 +1,4 @@
-"""The names by which people know this machine and this user."""
+"""Looks up the host name and the user name."""
 
 from __future__ import annotations
 
@@ -8,19 +8,23 @@ import os
 from map_reduce.system import IS_WINDOWS
 
 HOST_VARIABLE = "MAP_REDUCE_WORKER_HOST"
-"""Tells a worker by which name its node knows this machine."""
+"""Environment variable that passes the node's host name to its workers."""
 
 _inherited_name = os.environ.pop(HOST_VARIABLE, "")
 
 
 @functools.cache
 def host_name() -> str:
-    """Return the name of this machine. It stays the same for a process and its workers, although a
-    Mac gets another name in another network."""
+    """Return this machine's host name.
+
+    The result is fixed for a process and its workers, even though a Mac's name changes when it
+    joins another network.
+    """
     if _inherited_name:
         return _inherited_name
     if IS_WINDOWS:
-        import socket  # late: the first imports of a script delay its workers
+        # Imported lazily, because early imports delay the start of a script's workers.
+        import socket
 
         return socket.gethostname()
     return os.uname().nodename
@@ -28,7 +32,7 @@ def host_name() -> str:
 
 @functools.cache
 def user_name() -> str:
-    """The name of this process's user, or its number if it has none, as in many containers."""
+    """Return the current user's name, or the uid if it has no name, as is common in containers."""
     if IS_WINDOWS:
         return os.environ.get("USERNAME") or "an unknown user"
     import pwd

@@ -1,7 +1,7 @@
-"""Finds the pages of a copy-on-write mapping that this process has written to.
+"""Finds the pages of a copy-on-write mapping that this process has modified.
 
-Only Linux tells: ``/proc/self/pagemap`` has an entry of 8 bytes for each page. A page that was
-written to no longer belongs to the file, and is either in memory or swapped out.
+Only Linux exposes this information: ``/proc/self/pagemap`` has an 8-byte entry for each page. A
+modified page is no longer backed by the file, and is either resident or swapped out.
 """
 
 from __future__ import annotations
@@ -21,15 +21,16 @@ _OF_FILE = 1 << 61
 
 
 def find_written_pages(array: Any) -> Any:
-    """Return the offsets in bytes at which the written pages of a contiguous array begin, or None
-    if the system does not tell. The offset of the array's first page can be negative."""
+    """Return the byte offsets of the modified pages of a contiguous array, or None if unsupported.
+
+    The offset of the array's first page can be negative.
+    """
     return _read_pagemap(array) if _reports_writes() else None
 
 
 @functools.cache
 def _reports_writes() -> bool:
-    """Whether a write shows in the page map. An emulator of Linux can have the file, and not fill
-    it."""
+    """Return whether the page map reflects writes. Linux emulators may provide it without data."""
     offsets = _read_pagemap(numpy.ones(1, "u1"))
     return offsets is not None and len(offsets) == 1
 

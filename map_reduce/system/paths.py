@@ -1,7 +1,7 @@
-"""Gives local paths one form on all systems: names between forward slashes.
+"""Normalizes local paths to forward slashes on all systems.
 
-Paths get that form where they enter, so other code can treat them like the paths in addresses. On
-Windows, they can begin with a drive, such as ``C:/`` or ``//server/share/``.
+Paths are normalized where they enter the library, so that other code can treat them like URL paths.
+On Windows, a path can start with a drive, such as ``C:/`` or ``//server/share/``.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from map_reduce.system import IS_MACOS, IS_WINDOWS
 AnyPath = str | os.PathLike[str]
 
 HAS_DEV_FOLDER = not IS_WINDOWS
-"""Whether the system itself knows paths such as ``/dev/stdin``."""
+"""Whether the operating system supports paths such as ``/dev/stdin``."""
 
 SHORT_PATH_MAX = 247
-"""By default, Windows refuses longer paths of folders, unless they have the prefix below."""
+"""Maximum length of a folder path that Windows accepts by default without a long-path prefix."""
 
 _LONG = "\\\\?\\"
 _LONG_SHARE = "\\\\?\\UNC\\"
@@ -27,8 +27,10 @@ _DEVICES |= {port + digit for port in ("com", "lpt") for digit in "0123456789¹�
 
 
 def with_slashes(path: str) -> str:
-    """Return a local path with forward slashes. Elsewhere than on Windows, a backslash is a
-    character of a name."""
+    """Convert a Windows path to forward slashes.
+
+    On other systems the path is unchanged, because a backslash can be part of a file name.
+    """
     if not IS_WINDOWS:
         return path
     return path.replace(_LONG_SHARE, "//", 1).removeprefix(_LONG).replace("\\", "/")
@@ -43,12 +45,14 @@ def real_path(path: AnyPath) -> str:
     """Return ``os.path.realpath`` with forward slashes."""
     try:
         return with_slashes(os.path.realpath(long_form(path)))
-    except OSError:  # some drives of Windows cannot follow links
+    except OSError:
+        # Some Windows drives do not support resolving links.
         return absolute_path(path)
 
 
 def relative_path(path: str, folder: str) -> str:
-    """Return ``os.path.relpath`` with forward slashes; on another drive, the whole path."""
+    """Return ``os.path.relpath`` with forward slashes, or the absolute path if the drives
+    differ."""
     try:
         return with_slashes(os.path.relpath(path, folder))
     except ValueError:
@@ -61,30 +65,36 @@ def join_path(folder: str, *names: str) -> str:
 
 
 def split_root(path: str) -> tuple[str, str]:
-    """Return the drive and the first slash of a path, as far as it has them, and the rest."""
+    """Split a path into its root (the drive and leading slash, if present) and the remainder."""
     drive, rest = os.path.splitdrive(path)
     return (f"{drive}/", rest[1:]) if rest.startswith("/") else (drive, rest)
 
 
 def path_in_address(path: str) -> str:
-    """Return the local path for what follows ``file://``, such as ``/C:/data``; "" if it is not
-    absolute."""
+    """Convert the part of a URL after ``file://``, such as ``/C:/data``, to a local path.
+
+    Returns "" if the path is not absolute.
+    """
     if IS_WINDOWS and os.path.splitdrive(rest := path.removeprefix("/"))[0]:
         return with_slashes(rest)
     return path if path.startswith("/") else ""
 
 
 def long_form(path: AnyPath) -> str:
-    """Return a path in a form that the system accepts, however long it is. It is not for people,
-    and nothing can be appended to it."""
+    """Return a form of ``path`` that the operating system accepts regardless of its length.
+
+    Do not show the result to users, and do not append anything to it.
+    """
     if IS_WINDOWS and len(os.path.abspath(path)) > SHORT_PATH_MAX:
         return long_folder(path)
     return os.fspath(path)
 
 
 def long_folder(folder: AnyPath) -> str:
-    """Return a form of a folder's path below which paths can have any length. Names must be joined
-    to it with ``Path`` or ``os.path.join``."""
+    """Return a form of a folder's path under which paths of any length are accepted.
+
+    Append names to the result only with ``Path`` or ``os.path.join``.
+    """
     if not IS_WINDOWS:
         return os.fspath(folder)
     path = os.path.abspath(folder)
@@ -94,18 +104,21 @@ def long_folder(folder: AnyPath) -> str:
 
 
 def is_reserved_name(name: str) -> bool:
-    """Whether no file can have this name, such as ``nul``, ``con.csv`` or ``Inc.`` on Windows."""
+    """Return whether Windows forbids this file name, such as ``nul``, ``con.csv`` or ``Inc.``."""
     return IS_WINDOWS and (
         name.endswith((".", " ")) or name.partition(".")[0].rstrip(" ").lower() in _DEVICES
     )
 
 
 def _compose(name: str) -> str:
-    import unicodedata  # late: only patterns need it
+    # Imported lazily, because only glob patterns need it.
+    import unicodedata
 
     return unicodedata.normalize("NFC", name)
 
 
 FOLD_NAME: Callable[[str], str] = str.lower if IS_WINDOWS else _compose if IS_MACOS else str
-"""Returns the form in which patterns compare names. Windows ignores case, and programs of macOS
-write an "ä" as one character or as two."""
+"""Normalizes a file name for matching against a glob pattern.
+
+Windows ignores case. On macOS, programs can write an "ä" as either one code point or two.
+"""

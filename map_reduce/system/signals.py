@@ -1,7 +1,8 @@
-"""Interrupts the main thread, and lets Ctrl-C interrupt its waits.
+"""Interrupts the main thread, and makes its blocking waits interruptible by Ctrl-C.
 
-On POSIX a signal ends any wait. On Windows, Python runs handlers only between two instructions and
-in ``time.sleep``: neither Ctrl-C nor another thread can end a wait for a lock or a socket.
+On POSIX, a signal interrupts any blocking call. On Windows, Python runs signal handlers only
+between bytecode instructions and in ``time.sleep``, so neither Ctrl-C nor another thread can
+interrupt a wait on a lock or socket.
 """
 
 from __future__ import annotations
@@ -17,26 +18,29 @@ from typing import Any
 
 
 def available(*names: str) -> tuple[signal.Signals, ...]:
-    """Return those of the named signals that this system has."""
+    """Return the named signals, omitting any that this system does not support."""
     return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
 
 
 INTERRUPT = available("SIGRTMAX", "SIGWINCH", "SIGBREAK")[0]
-"""A signal that programs hardly use."""
+"""The signal for interrupting the main thread, chosen because programs rarely use it."""
 
 if sys.platform == "win32":
     ENDS_WAITS = False
-    _ALARM = signal.SIGTERM  # no other process can send it
+    # On Windows, other processes cannot trigger this signal's handler.
+    _ALARM = signal.SIGTERM
     TURN_S: float | None = 0.1
 
     class Condition(threading.Condition):
-        """Waits in short turns, between which Ctrl-C takes effect."""
+        """A condition whose ``wait`` wakes up periodically in the main thread, so that Ctrl-C
+        works."""
 
         def wait(self, timeout: float | None = None) -> bool:
             if threading.current_thread() is not threading.main_thread():
                 return super().wait(timeout)
             deadline_s = time.monotonic() + (float("inf") if timeout is None else timeout)
-            # One waiter for all turns: a notification between two of them would be lost.
+            # Register one waiter for the whole wait. Otherwise a notification between two timeouts
+            # would be lost.
             waiter = _thread.allocate_lock()
             waiter.acquire()
             self._waiters.append(waiter)
@@ -52,7 +56,7 @@ if sys.platform == "win32":
                     self._waiters.remove(waiter)
 
     class _Event(threading.Event):
-        """An event whose wait Ctrl-C can end."""
+        """An event whose ``wait`` can be interrupted by Ctrl-C."""
 
         def __init__(self) -> None:
             super().__init__()
@@ -67,7 +71,8 @@ if sys.platform == "win32":
         import ctypes
 
         _thread.interrupt_main(number)
-        with suppress(AttributeError):  # time.sleep waits for this event
+        # Set Python's SIGINT event, which wakes the main thread from time.sleep.
+        with suppress(AttributeError):
             find_event = ctypes.pythonapi._PyOS_SigintEvent
             find_event.restype = ctypes.c_void_p
             ctypes.WinDLL("kernel32").SetEvent(ctypes.c_void_p(find_event()))
@@ -84,24 +89,24 @@ if sys.platform == "win32":
         return cancel
 
     def cancel_alarm() -> None:
-        """User code cannot set any."""
+        """Do nothing, because user code cannot set an alarm on Windows."""
 
 else:
     ENDS_WAITS = True
-    """Whether :func:`interrupt_main` also reaches a main thread that waits."""
+    """Whether :func:`interrupt_main` can interrupt a main thread that is blocked."""
 
     TURN_S: float | None = None
-    """How long the main thread can wait at a time, so that Ctrl-C works; None: for ever."""
+    """Maximum time that the main thread can block without delaying Ctrl-C. None means no limit."""
 
     _ALARM = signal.SIGALRM
     Condition = threading.Condition
     Event = threading.Event
 
     def make_interruptible(future: Any) -> None:
-        """Let Ctrl-C end a wait for this new ``Future``."""
+        """Make waits on a newly created ``Future`` interruptible by Ctrl-C."""
 
     def interrupt_main(main: int, number: int = INTERRUPT) -> None:
-        """Make the main thread, which has this identifier, call the signal's handler."""
+        """Run the handler of signal ``number`` in the main thread, whose thread id is ``main``."""
         signal.pthread_kill(main, number)
 
     def _start_alarm(after_s: float) -> Callable[[], None]:
@@ -109,13 +114,13 @@ else:
         return cancel_alarm
 
     def cancel_alarm() -> None:
-        """Cancel the alarm of this process, whoever has set it."""
+        """Cancel this process's pending alarm, even if user code set it."""
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 @contextmanager
 def alarm(after_s: float, handler: Callable[..., object]) -> Iterator[None]:
-    """Call the handler if the block takes longer than this. Only for the main thread."""
+    """Call ``handler`` if the block runs longer than ``after_s``. Use only in the main thread."""
     before = signal.signal(_ALARM, handler)
     cancel = _start_alarm(after_s)
     try:

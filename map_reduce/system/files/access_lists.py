@@ -1,6 +1,6 @@
-"""Reads the access list of a file on Windows, which takes the place of its mode.
+"""Parses Windows access control lists (ACLs), which replace POSIX file modes.
 
-Lists come as text in Microsoft's SDDL, such as ``D:(A;OICI;FA;;;SY)(A;ID;0x1301bf;;;AU)``.
+ACLs are given as SDDL strings, such as ``D:(A;OICI;FA;;;SY)(A;ID;0x1301bf;;;AU)``.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 _EVERYONE = frozenset(("WD", "AU", "BU", "IU", "DU", "BG", "AN"))
-"""Everyone, and the groups of authenticated, local, interactive and domain users, and of guests."""
+"""SDDL aliases for Everyone and for authenticated, local, interactive, domain and guest users."""
 
 _READ = 0x90000001
 _WRITE = 0x500C0006
@@ -20,7 +20,8 @@ _RIGHTS = {
 
 
 def grants_to_everyone(access_list: str, *, reading: bool) -> bool:
-    """Whether a list lets users in general write, or with ``reading``, read or write."""
+    """Return whether an ACL grants write access to all users. With ``reading``, read access
+    counts."""
     asked = _READ | _WRITE if reading else _WRITE
     for rights, who in re.findall(r"\(A;\w*;(\w*);[^;]*;[^;]*;([^;)]+)", access_list):
         if rights.startswith("0x"):

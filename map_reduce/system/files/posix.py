@@ -1,4 +1,4 @@
-"""Files on Linux and macOS."""
+"""File operations on Linux and macOS."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from map_reduce.system import IS_LINUX, IS_MACOS
 from map_reduce.system.paths import AnyPath
 
 DELETABLE: Callable[[str, int], int] | None = None
-"""The ``opener`` for a file that can be renamed or deleted while it is open."""
+"""The ``opener`` argument that lets a file be renamed or deleted while it is open."""
 
 CAN_SEE_WRITERS = IS_LINUX
-"""Whether :func:`has_other_writer` can know its answer."""
+"""Whether :func:`has_other_writer` is supported on this system."""
 
 INHERITING_FOLDER_MODE = 0o700
-"""The most private mode for a new folder whose files get the access list of the folder above it."""
+"""The most restrictive mode with which a new folder's files still inherit its parent's ACL."""
 
 _ACCESS_ATTRIBUTES = ("system.posix_acl_access", "system.nfs4_acl", "security.selinux")
 
@@ -28,66 +28,73 @@ _CS_DARWIN_USER_TEMP_DIR, _CS_DARWIN_USER_CACHE_DIR = 65537, 65538
 """Names for ``confstr`` on macOS, which Python knows only by their numbers."""
 
 read_at = os.pread
-"""Takes a descriptor, a size and an offset. Threads can call it at the same time. The position does
-not change, but on Windows a ``read`` or ``write`` at the same time can see another one."""
+"""Read ``size`` bytes at ``offset`` from a descriptor, like ``os.pread``. Thread-safe.
+
+The file position is preserved, but on Windows a concurrent ``read`` or ``write`` can observe a
+temporary position.
+"""
 
 write_at = os.pwrite
-"""Takes a descriptor, data and an offset, and returns how much was written. See ``read_at``."""
+"""Write data at an offset and return the byte count, like ``os.pwrite``. See also ``read_at``."""
 
 
 def open_descriptor(path: AnyPath, flags: int) -> int:
-    """Open a file as binary and deletable. A new one is private. This is also an ``opener``.
+    """Open a file in binary mode, so that it can be deleted while open. Usable as an ``opener``.
 
-    With ``O_APPEND``, the writes of several processes do not mix, and the descriptor cannot
-    truncate the file.
+    A new file is accessible only to its owner. With ``O_APPEND``, writes from different processes
+    do not interleave, and the descriptor cannot be used to truncate the file.
     """
     return os.open(path, flags, 0o600)
 
 
 def open_unfollowed(path: AnyPath) -> int:
-    """Open a file for reading, but follow no link and wait for no pipe."""
+    """Open a file for reading, without following symlinks or blocking on a FIFO."""
     return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 
 def lock_file(descriptor: int, *, wait: bool = False) -> None:
-    """Lock a file until it is closed. Others can still read and write it.
+    """Take an exclusive advisory lock on a file until it is closed.
+
+    The lock does not prevent others from reading or writing the file.
 
     Raises:
-        BlockingIOError: it is locked, perhaps by this process.
+        BlockingIOError: the file is already locked, possibly by this process.
     """
     fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 @contextmanager
 def lock_folder(folder: AnyPath) -> Iterator[None]:
-    """Lock a folder if its file system allows that, so that systemd-tmpfiles does not clean it.
+    """Lock a folder, if its file system supports that, so that systemd-tmpfiles does not clean it.
 
-    Programs that this process starts do not inherit the lock. Raises nothing.
+    Programs started by this process do not inherit the lock. Never raises.
     """
     with ExitStack() as stack:
         with suppress(OSError):
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             stack.callback(os.close, descriptor)
-            # On NFS, an exclusive lock would need a descriptor that is open for writing.
+            # Use a shared lock, because on NFS an exclusive lock requires a writable descriptor.
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         yield
 
 
 def sync_data(descriptor: int) -> None:
-    """Return when all that was written to a file is on disk."""
-    if hasattr(fcntl, "F_FULLFSYNC"):  # macOS: fsync leaves it in the disk's own cache
+    """Flush a file's written data to disk, and wait until it is durable."""
+    # On macOS, fsync leaves the data in the drive's cache.
+    if hasattr(fcntl, "F_FULLFSYNC"):
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
             if error.errno not in _UNSUPPORTED:
                 raise
-            os.fsync(descriptor)  # SMB and some other file systems offer nothing stronger
+            # SMB and some other file systems support nothing stronger than fsync.
+            os.fsync(descriptor)
     else:
         getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
 def sync_path(path: AnyPath) -> None:
-    """Return when the contents of a file, or the names in a folder, are on disk."""
+    """Flush a file's contents or a folder's entries to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -96,12 +103,12 @@ def sync_path(path: AnyPath) -> None:
 
 
 def replace_file(source: AnyPath, target: AnyPath) -> None:
-    """Rename a file or folder in one step. A file with the new name is replaced."""
+    """Atomically rename a file or folder, replacing any existing file at ``target``."""
     os.replace(source, target)
 
 
 def replace_equal_file(source: AnyPath, target: AnyPath) -> None:
-    """Rename a file. If one with the new name is in use, that can stay instead."""
+    """Rename a file over an equivalent one. If ``target`` is in use, it may be kept instead."""
     os.replace(source, target)
 
 
@@ -112,45 +119,48 @@ def delete_file(path: AnyPath) -> None:
 
 
 discard_file = delete_file
-"""Deletes a file without waiting. If it is in use, it can stay until its folder is removed."""
+"""Delete a file without retrying. A file in use may remain until its folder is removed."""
 
 
 def remove_tree(folder: AnyPath) -> None:
-    """Delete a folder with all that it holds, as far as possible. Raises nothing."""
+    """Delete a folder and its contents on a best-effort basis. Never raises."""
     try:
-        os.rmdir(folder)  # most are empty
+        # Try the fast path first, because most folders are empty.
+        os.rmdir(folder)
     except FileNotFoundError:
         pass
     except OSError:
-        import shutil  # late: that takes longer than what a small job does with files
+        # Imported lazily, because the import takes longer than a small job's file operations.
+        import shutil
 
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def changed_at_ns(status: os.stat_result) -> int:
-    """Return the time of a file's last change, which no program can set; 0 if there is none."""
+    """Return a file's change time, which programs cannot set, or 0 if the system has none."""
     return status.st_ctime_ns
 
 
 def allocated_bytes(status: os.stat_result) -> int:
-    """Return the space that a file takes on its disk."""
+    """Return the disk space that a file occupies."""
     return status.st_blocks * 512
 
 
 def disk_bytes(folder: AnyPath) -> tuple[int, int]:
-    """Return the size of a folder's disk, and the space that is free for this user."""
+    """Return the total size of a folder's file system, and the space available to this user."""
     status = os.statvfs(folder)
     return status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
 
 
 def lasting_temporary_folder(folder: str) -> str:
-    """Return the folder to use instead of this one for files that can lie unused for days.
+    """Return a replacement for the temporary folder ``folder`` in which files can stay for days.
 
     macOS deletes files from the user's temporary folder after three days without access, but not
-    from the cache folder beside it. Any other folder is returned as it is. Raises nothing.
+    from the adjacent cache folder. Any other folder is returned unchanged. Never raises.
     """
     if IS_MACOS:
-        with suppress(OSError):  # the user has no such folders
+        # Not every user has these folders.
+        with suppress(OSError):
             temporary = os.confstr(_CS_DARWIN_USER_TEMP_DIR)
             if temporary and os.path.samefile(folder, temporary):
                 cache = os.confstr(_CS_DARWIN_USER_CACHE_DIR)
@@ -160,15 +170,16 @@ def lasting_temporary_folder(folder: str) -> str:
 
 
 def open_files_max() -> int | None:
-    """Return how many files and sockets this process can have open; None if there is no limit."""
-    import resource  # late: the first imports of a script delay its workers
+    """Return this process's limit on open files and sockets, or None if there is no limit."""
+    # Imported lazily, because early imports delay the start of a script's workers.
+    import resource
 
     count, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return None if count == resource.RLIM_INFINITY else count
 
 
 def read_attribute(path: AnyPath, name: str) -> bytes:
-    """Return an extended attribute of a file; b"" if it has none. Raises nothing."""
+    """Return a file's extended attribute, or b"" if it is missing. Never raises."""
     try:
         return os.getxattr(path, name)
     except (AttributeError, OSError):
@@ -176,7 +187,7 @@ def read_attribute(path: AnyPath, name: str) -> bytes:
 
 
 def write_attribute(path: AnyPath, name: str, value: bytes) -> bool:
-    """Set an extended attribute. Returns False if the system or the disk has none."""
+    """Set an extended attribute. Return False if the system or file system does not support it."""
     try:
         os.setxattr(path, name, value)
     except (AttributeError, OSError):
@@ -185,49 +196,56 @@ def write_attribute(path: AnyPath, name: str, value: bytes) -> bool:
 
 
 def user_id() -> int:
-    """Return the ``st_uid`` of the files that this process makes."""
+    """Return the ``st_uid`` of files that this process creates."""
     return os.geteuid()
 
 
 def copy_owner(status: os.stat_result, descriptor: int) -> None:
-    """Give an open file the owner and the group of another one."""
+    """Set an open file's owner and group to those in ``status``."""
     os.fchown(descriptor, status.st_uid, status.st_gid)
 
 
 def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
-    """Return what controls access to a file besides its owner and mode, in a form that can be
-    compared; None if this system does not tell. Raises nothing."""
+    """Return a file's ACLs and security label in a comparable form. Never raises.
+
+    The owner and mode are not included. Returns None if the system does not expose this
+    information.
+    """
     if not hasattr(os, "getxattr"):
         return None
     return tuple(read_attribute(path, name) for name in _ACCESS_ATTRIBUTES)
 
 
 def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> bool:
-    """Whether other users have one of these rights, which are bits of a mode, such as 0o022."""
+    """Return whether other users have any of the permission bits in ``rights``, such as 0o022."""
     return bool(status.st_mode & rights)
 
 
 def advise_closing(folder: AnyPath, mode: str) -> str:
-    """Return the command that closes a folder to other users. ``mode`` is that for chmod."""
+    """Return the shell command that makes a folder private. ``mode`` is the argument for chmod."""
     return f"chmod {mode} {folder}"
 
 
 def await_write(descriptor: int, size_bytes: int) -> None:
-    """Wait for a write at the end of a file that is under way, if the file system can do that. The
-    position can change. Raises nothing."""
+    """Wait for an append that is in progress to complete, if the file system supports that.
+
+    This can change the file position. Never raises.
+    """
     with suppress(OSError):
         os.lseek(descriptor, size_bytes - 1, os.SEEK_HOLE)
 
 
 def has_other_writer(descriptor: int) -> bool:
-    """Whether another process has opened the file for writing. False if that cannot be known."""
+    """Return whether another process has the file open for writing, or False if that is unknown."""
     if not IS_LINUX:
         return False
-    import signal  # late: most files end with a complete line
+    # Imported lazily, because this check is rare: most files end with a complete line.
+    import signal
 
     try:
-        # The system grants this lease only if nobody can write. If somebody opens the file just
-        # now, it sends the signal, which is ignored by default.
+        # The kernel grants a read lease only if nobody has the file open for writing. If a process
+        # opens the file during the lease, the kernel sends a signal, so choose one that is ignored
+        # by default.
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
@@ -237,9 +255,10 @@ def has_other_writer(descriptor: int) -> bool:
 
 
 def _has_own_writer(status: os.stat_result) -> bool:
-    """Whether this process itself has opened the file for writing, and perhaps forgotten it."""
+    """Return whether this process has the file open for writing, perhaps because it leaked it."""
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # it was closed since
+        # The descriptor may have been closed since it was listed.
+        with suppress(OSError):
             can_write = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
             if can_write and os.path.samestat(os.fstat(descriptor), status):
                 return True
@@ -247,8 +266,9 @@ def _has_own_writer(status: os.stat_result) -> bool:
 
 
 def is_pipe_empty(descriptor: int) -> bool:
-    """Wait for the first byte of a pipe or for its end, and read nothing."""
-    import select  # both late: only programs for mrjob ask
+    """Block until a pipe has data or reaches EOF, and return whether it is empty. Reads nothing."""
+    # Imported lazily, because only mrjob programs use this function.
+    import select
     import termios
 
     select.select([descriptor], [], [])

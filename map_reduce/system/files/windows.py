@@ -1,6 +1,6 @@
-"""Files on Windows. ``posix.py`` describes the functions."""
+"""File operations on Windows. ``posix.py`` documents the interface."""
 
-# ruff: noqa: E402  the assertion keeps type checkers of other systems out of this module
+# ruff: noqa: E402  the assertion makes type checkers skip this module on other platforms
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from map_reduce.system.paths import AnyPath, long_folder, long_form
 CAN_SEE_WRITERS = False
 
 INHERITING_FOLDER_MODE = 0o777
-"""With 0o700, Python gives a folder an access list of its own. It ignores all other modes."""
+"""A mode with which new folders inherit their ACL. Python sets its own ACL only for 0o700."""
 
 HELD_S_MAX = 3.0
-"""How long to wait for a program that has opened a file, such as a virus scanner."""
+"""Maximum time to wait for another program, such as a virus scanner, to close a file."""
 
 TREE_HELD_S_MAX = 1.0
-"""The same for a folder that is removed. A later run removes what stays."""
+"""Maximum time to retry removing a folder with open files. A later run removes what remains."""
 
 _ACCESS_DENIED = 5
 _SHARING_VIOLATION = 32
@@ -53,10 +53,10 @@ _LOCK_EXCLUSIVE = 2
 _ACCESS_LIST = 4
 
 _LOCKED_OFFSET = 1 << 62
-"""Nobody can read a locked byte, so this one is far beyond the end of any file."""
+"""Offset of the byte to lock. Locked bytes are unreadable, so it is far beyond any file's end."""
 
 _CLUSTER_BYTES = 4096
-"""The usual unit in which NTFS gives out space."""
+"""The default cluster size of NTFS."""
 
 _POSITION_LOCKS = [threading.Lock() for _ in range(64)]
 
@@ -113,7 +113,10 @@ def open_unfollowed(path: AnyPath) -> int:
 
 @contextmanager
 def _positioned(descriptor: int, offset: int) -> Iterator[None]:
-    """Windows moves the position even if a read names its offset."""
+    """Seek to ``offset`` under a lock, and restore the file position afterwards.
+
+    Windows moves the position even for reads that specify an offset.
+    """
     with _POSITION_LOCKS[descriptor % len(_POSITION_LOCKS)]:
         position = os.lseek(descriptor, 0, os.SEEK_CUR)
         os.lseek(descriptor, offset, os.SEEK_SET)
@@ -143,7 +146,7 @@ def lock_file(descriptor: int, *, wait: bool = False) -> None:
 
 
 def lock_folder(folder: AnyPath) -> AbstractContextManager[None]:
-    """Do nothing: Windows has no locks on folders."""
+    """Do nothing, because Windows cannot lock folders."""
     return nullcontext()
 
 
@@ -153,18 +156,20 @@ def sync_data(descriptor: int) -> None:
 
 def sync_path(path: AnyPath) -> None:
     try:
-        descriptor = open_descriptor(path, os.O_WRONLY, _OPEN_FOLDER)  # a flush needs this right
+        # Flushing requires write access.
+        descriptor = open_descriptor(path, os.O_WRONLY, _OPEN_FOLDER)
         try:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
     except OSError:
-        if not os.path.isdir(long_form(path)):  # only some file systems can flush a folder
+        # Ignore errors for folders, because only some file systems can flush them.
+        if not os.path.isdir(long_form(path)):
             raise
 
 
 def _pauses(seconds: float) -> Iterator[None]:
-    """Yield at once, and then after growing pauses until the time is over."""
+    """Yield immediately, and then with exponential backoff until ``seconds`` have passed."""
     end_s = time.monotonic() + seconds
     pause_s = 0.001
     yield
@@ -175,7 +180,7 @@ def _pauses(seconds: float) -> Iterator[None]:
 
 
 def _when_free(operation: Callable[..., None], *paths: AnyPath) -> None:
-    """Repeat an operation while one of its files is in use."""
+    """Run a file operation, and retry it for up to ``HELD_S_MAX`` while a file is in use."""
     for _ in _pauses(HELD_S_MAX):
         try:
             return operation(*map(long_form, paths))
@@ -228,8 +233,8 @@ def remove_tree(folder: AnyPath) -> None:
 
 
 def changed_at_ns(status: os.stat_result) -> int:
-    # st_ctime is the time of creation. NTFS also has a time of change, but programs can set it, and
-    # it is only certain once the writer has closed the file.
+    # On Windows, st_ctime is the creation time. NTFS also has a change time, but programs can set
+    # it, and it is reliable only after the writer has closed the file.
     return 0
 
 
@@ -263,7 +268,7 @@ def user_id() -> int:
 
 
 def copy_owner(status: os.stat_result, descriptor: int) -> None:
-    """A new file has the access list of its folder already."""
+    """Do nothing, because a new file already inherits its folder's ACL."""
 
 
 def read_access_list(path: AnyPath) -> tuple[bytes, ...] | None:
@@ -283,7 +288,8 @@ def is_open_to_others(path: AnyPath, status: os.stat_result, rights: int) -> boo
             found, 1, _ACCESS_LIST, ctypes.byref(text), None
         )
     ):
-        return True  # the disk has no access lists, or this user is not even allowed to see them
+        # The file system has no ACLs, or this user is not allowed to read them.
+        return True
     try:
         return grants_to_everyone(text.value or "", reading=bool(rights & 0o044))
     finally:
@@ -296,11 +302,12 @@ def advise_closing(folder: AnyPath, mode: str) -> str:
 
 
 def await_write(descriptor: int, size_bytes: int) -> None:
-    """Windows has no such call."""
+    """Do nothing, because Windows cannot wait for another process's write."""
 
 
 def has_other_writer(descriptor: int) -> bool:
-    # An open that forbids writing would tell, but a logger that opens its file just then fails.
+    # Opening the file without write sharing would reveal a writer, but it would break a logger that
+    # opened the file at the same moment.
     return False
 
 

@@ -1,4 +1,4 @@
-"""Worker processes on Linux and macOS. The documentation here holds for Windows too."""
+"""Manages worker processes on Linux and macOS. The docstrings also apply to ``windows.py``."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ READABLE = select.POLLIN
 WRITABLE = select.POLLOUT
 
 OPEN_FILES_MAX = 8192
-"""A node raises its limit at most to this. macOS can refuse more than 10240."""
+"""Highest value to which a node raises its open-files limit. macOS can reject values over 10240."""
 
-_PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # of Linux's fallocate
+_PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01  # flags for fallocate(2) on Linux
 _YEAR_S = (365 * 24 + 6) * 3600
 
 _SIGNALS: dict[int, str] = {
@@ -42,13 +42,13 @@ read_output = os.pread
 
 
 def awake_s() -> float:
-    """Return the seconds of a clock that all processes share, and that stops while the machine
-    sleeps."""
+    """Return the time on a system-wide monotonic clock that pauses while the machine is
+    suspended."""
     return time.monotonic()
 
 
 class Lifeline:
-    """A pipe to which nothing is written. Its reader notices when this process has ended."""
+    """A pipe that is never written to. A child sees EOF on it when this process exits."""
 
     def __init__(self) -> None:
         self.child_end, self._own_end = os.pipe()
@@ -61,7 +61,7 @@ class Lifeline:
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return two connected sockets that pass small messages on at once."""
+    """Return a pair of connected sockets that deliver small messages without delay."""
     return socket.socketpair()
 
 
@@ -72,8 +72,9 @@ def start_in_session(
     environment: Mapping[str, str],
     as_user: Mapping[str, Any],
 ) -> Popen[bytes]:
-    """Start Python in its own session. The numbers of the descriptors follow the arguments."""
-    import subprocess  # late: a client of a cluster starts no interpreter
+    """Start Python in a new session, passing ``descriptors`` as the last command-line arguments."""
+    # Imported lazily, because a cluster's clients never start an interpreter.
+    import subprocess
 
     return subprocess.Popen(
         [find_python(), *arguments, *map(str, descriptors)],
@@ -88,15 +89,17 @@ def start_in_session(
 
 
 class ChildProcess:
-    """A new interpreter that leads a group, gets no Ctrl-C, and has to call :func:`join_parent`.
+    """A new Python process that leads its own process group and does not receive Ctrl-C.
+
+    The child must call :func:`join_parent`.
 
     Args:
-        arguments: those of Python.
-        output: the file for both of its streams.
-        as_user: the arguments of ``Popen`` that set the user.
+        arguments: the command-line arguments for Python.
+        output: the file descriptor for the child's stdout and stderr.
+        as_user: the ``Popen`` keyword arguments that select the user.
 
     Raises:
-        OSError: it cannot be started.
+        OSError: the process cannot be started.
     """
 
     def __init__(
@@ -113,13 +116,15 @@ class ChildProcess:
         self.pid = self._popen.pid
 
     def has_ended(self) -> bool:
-        """Whether it has ended. If possible it is not reaped, so that its number stays its own."""
-        if self._popen.returncode is not None or not hasattr(os, "waitid"):  # macOS before 3.13
+        """Return whether the child has exited. If possible, leave it unreaped to reserve its
+        pid."""
+        # On macOS, os.waitid requires Python 3.13.
+        if self._popen.returncode is not None or not hasattr(os, "waitid"):
             return self._popen.poll() is not None
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG) is not None
 
     def kill(self) -> None:
-        """Kill its group."""
+        """Kill the child's entire process group."""
         self.signal(signal.SIGKILL)
 
     def signal(self, number: int) -> None:
@@ -127,18 +132,19 @@ class ChildProcess:
             signal_group(self.pid, number)
 
     def reap(self) -> int:
-        """Wait for its end, and return its exit status."""
+        """Wait for the child to exit, and return its exit status."""
         return self._popen.wait()
 
 
 def signal_group(leader: int, number: int = signal.SIGKILL) -> None:
-    """Signal the group of a process that has not been reaped."""
-    with suppress(ProcessLookupError, PermissionError):  # only zombies are left
+    """Send a signal to a process group. Its leader must not have been reaped yet."""
+    # These errors occur if only zombies remain in the group.
+    with suppress(ProcessLookupError, PermissionError):
         os.killpg(leader, number)
 
 
 def describe_status(status: int) -> str:
-    """Describe how a process has ended, from a status as in ``Popen.returncode``."""
+    """Describe how a process exited, given a status as in ``Popen.returncode``."""
     if status >= 0:
         return f"exited with status {status}, as os._exit({status}) does"
     try:
@@ -148,12 +154,12 @@ def describe_status(status: int) -> str:
 
 
 def was_killed(status: int) -> bool:
-    """Whether another party may have ended the process, through no fault of its code."""
+    """Return whether an exit status suggests an external kill rather than a crash."""
     return status == -signal.SIGKILL
 
 
 def join_parent() -> tuple[socket.socket, int]:
-    """In a :class:`ChildProcess`: return the connection, and the argument of :func:`die_with`."""
+    """In a :class:`ChildProcess`, return the parent's socket and the lifeline for ``die_with``."""
     lifeline = int(sys.argv.pop())
     connection = int(sys.argv.pop())
     os.set_inheritable(connection, False)
@@ -161,23 +167,27 @@ def join_parent() -> tuple[socket.socket, int]:
 
 
 def die_with(lifeline: int) -> None:
-    """Have this group killed when the parent is gone, even if Python cannot run at that time."""
+    """Arrange for this process group to be killed when the parent exits, even if Python is
+    stuck."""
     os.set_inheritable(lifeline, False)
     if signal_on_close(lifeline, signal.SIGKILL, -os.getpgrp()):
         return
-    # A shell waits in the group. It runs in the background, so that it is no child of this process.
+    # Fall back to a shell that waits on the lifeline and then kills the group. It runs in the
+    # background, so that it is not a child of this process.
     command = ["sh", "-c", "exec 3<&0; (read line <&3; kill -s KILL 0) &"]
     as_input = [(os.POSIX_SPAWN_DUP2, lifeline, 0)]
     os.waitpid(os.posix_spawn("/bin/sh", command, {}, file_actions=as_input), 0)
 
 
 def signal_on_close(descriptor: int, number: int, owner: int) -> bool:
-    """Make the kernel send a signal when the other end of a pipe or socket sends data or is
-    closed, as happens when its process ends. Returns False if it cannot: only Linux can.
+    """Make the kernel send a signal when the peer of a pipe or socket writes to it or closes it.
+
+    The peer's exit also closes its end. Returns False on systems other than Linux, which do not
+    support this.
 
     Args:
-        owner: a process, or minus a process group. The kernel never confuses it with a later one of
-            the same number.
+        owner: the pid to signal, or a negated process group id. The kernel never confuses the owner
+            with a later process that reuses the id.
     """
     if not hasattr(fcntl, "F_SETSIG"):
         return False
@@ -188,26 +198,30 @@ def signal_on_close(descriptor: int, number: int, owner: int) -> bool:
 
 
 def in_parents_folder() -> AbstractContextManager[None]:
-    """Return a context in which a worker without a job is in its parent's working folder.
+    """Return a context manager that moves an unassigned worker into its parent's working folder.
 
-    Windows cannot delete a folder in which a process waits, so there a worker starts outside it.
+    Windows cannot delete the working folder of a live process, so workers there start elsewhere.
     """
     return nullcontext()
 
 
 def enter_parents_folder() -> None:
-    """Enter the parent's working folder for good, as a worker does when it gets its job."""
+    """Switch permanently to the parent's working folder. A worker does this when it gets a job."""
 
 
 def kill_own_group() -> None:
-    """Kill this process and all others in its group."""
+    """Kill this process's entire process group, including itself."""
     os.killpg(os.getpgrp(), signal.SIGKILL)
 
 
 def limit_resources(file_bytes_max: int, open_files_max: int) -> None:
-    """Limit this process for good, and let it crash without a dump. Lower limits of the system
-    stay. ``open_files_max`` 0: as it is."""
-    import resource  # late: the first imports of a script delay its workers
+    """Set this process's hard limits on file size and open files, and disable core dumps.
+
+    Existing limits that are lower remain in effect. If ``open_files_max`` is 0, that limit is
+    unchanged.
+    """
+    # Imported lazily, because early imports delay the start of a script's workers.
+    import resource
 
     bounds = [(resource.RLIMIT_CORE, 0), (resource.RLIMIT_FSIZE, file_bytes_max)]
     if open_files_max:
@@ -219,16 +233,17 @@ def limit_resources(file_bytes_max: int, open_files_max: int) -> None:
 
 
 def lower_priority(niceness: int) -> None:
-    """Let other processes go first, unless this is 0."""
+    """Lower this process's scheduling priority by ``niceness``. 0 leaves it unchanged."""
     os.nice(niceness)
 
 
 def count_children() -> int:
-    """Count the child processes, including ended ones for which nobody has waited."""
+    """Count this process's children, including zombies."""
     if hasattr(os, "waitid"):
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-        except ChildProcessError:  # none, as in most cases
+        except ChildProcessError:
+            # Fast path for the common case of no children.
             return 0
     if not IS_LINUX:
         from map_reduce.system import machine
@@ -236,12 +251,14 @@ def count_children() -> int:
         return machine.count_children_at_times()
     from pathlib import Path
 
-    lists = Path("/proc/self/task").glob("*/children")  # the children that each thread has started
+    # Linux lists the children of each thread separately.
+    lists = Path("/proc/self/task").glob("*/children")
     return sum(len(children.read_text().split()) for children in lists)
 
 
 def socket_identity(number: int) -> object:
-    """Return a value that changes if user code closes or replaces the socket with this number."""
+    """Return a value that changes if user code closes or replaces the socket descriptor
+    ``number``."""
     try:
         status = os.fstat(number)
     except OSError:
@@ -255,29 +272,35 @@ def create_output(path: Path) -> int:
 
 
 def open_output(path: Path) -> int:
-    """Open such a file for writing, once. It is gone when all its descriptors are closed."""
+    """Open a file from :func:`create_output` for writing. This can be done only once.
+
+    The file is deleted when its last descriptor is closed.
+    """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     path.unlink()
     return descriptor
 
 
 def free_output(file: int, upto: int) -> None:
-    """Free the disk space of the file's beginning, if the system can. Its length and all positions
-    stay the same."""
+    """Release the disk space of a file's first ``upto`` bytes, if the system supports it.
+
+    The file's size and offsets do not change.
+    """
     with suppress(ImportError, AttributeError, OSError):
-        import ctypes  # late: worker processes do not need it, and Python can be built without it
+        # Imported lazily, because workers do not need ctypes and Python can be built without it.
+        import ctypes
 
         fallocate = ctypes.CDLL(None).fallocate
         fallocate(file, _PUNCH_HOLE_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(upto))
 
 
 def open_untrusted(path: Path) -> int:
-    """Open a worker's file for reading, without following a link or waiting for a pipe."""
+    """Open a worker's file for reading, without following symlinks or blocking on a FIFO."""
     return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 
 def make_appending(descriptor: int) -> None:
-    """Make all further writes go to the end of the file, whatever other processes write."""
+    """Switch a descriptor to append mode, so that writes never overwrite other processes' data."""
     fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
 
 
@@ -287,7 +310,7 @@ def new_poller() -> select.poll:
 
 
 class Wakeup:
-    """Wakes a thread from its poll. :meth:`wake` never waits."""
+    """Wakes a thread that is blocked in ``poll``. :meth:`wake` never blocks."""
 
     def __init__(self) -> None:
         self._read_end, self._write_end = os.pipe()
@@ -298,7 +321,8 @@ class Wakeup:
         return self._read_end
 
     def wake(self) -> None:
-        with suppress(BlockingIOError):  # full: the thread will wake anyway
+        # If the pipe is full, a wake-up is already pending.
+        with suppress(BlockingIOError):
             os.write(self._write_end, b"!")
 
     def clear(self) -> None:
@@ -311,7 +335,7 @@ class Wakeup:
 
 
 def initial_environment() -> dict[str, str]:
-    """Return the environment at the start of this process; if it is unknown, the present one."""
+    """Return the environment with which this process started, or the current one if unavailable."""
     try:
         with open("/proc/self/environ", "rb") as file:
             entries = os.fsdecode(file.read()).split("\0")
@@ -325,12 +349,12 @@ def initial_environment() -> dict[str, str]:
 
 
 def apply_time_zone() -> None:
-    """Follow the variable TZ from now on."""
+    """Apply the TZ environment variable to this process's local time."""
     if hasattr(time, "tzset"):
         time.tzset()
         return
-    # A cross-compiled Python, such as conda's for arm64, lacks the function. POSIX demands that
-    # mktime reads TZ too. The module's constants then get the values that tzset would give them.
+    # Cross-compiled Pythons, such as conda's for arm64, have no tzset. POSIX requires mktime to
+    # read TZ as well, so call that, and then set the time module's constants as tzset would.
     time.mktime(time.localtime())
     january_s = time.time() // _YEAR_S * _YEAR_S
     seasons = time.localtime(january_s), time.localtime(january_s + _YEAR_S // 2)
@@ -344,12 +368,13 @@ def apply_time_zone() -> None:
 
 
 def library_folders() -> list[str]:
-    """Return the folders of ``os.add_dll_directory``, which a :class:`ChildProcess` inherits."""
+    """Return the folders added with ``os.add_dll_directory``. A ``ChildProcess`` inherits them."""
     return []
 
 
 def read_umask() -> int | None:
-    """Return the umask, if it is known. os.umask would have to change it for all threads."""
+    """Return the umask, or None if unknown. Avoids ``os.umask``, which changes it for all
+    threads."""
     with suppress(OSError, ValueError):
         status = os.open("/proc/self/status", os.O_RDONLY)
         try:
@@ -368,8 +393,9 @@ def read_umask() -> int | None:
 
 
 def open_files_limits() -> tuple[int, int]:
-    """Return how many files this process can have open, and to how many it can raise that."""
-    import resource  # late: the first imports of a script delay its workers
+    """Return the soft and hard limits on this process's number of open files."""
+    # Imported lazily, because early imports delay the start of a script's workers.
+    import resource
 
     soft, hard = (
         sys.maxsize if limit == resource.RLIM_INFINITY else limit
@@ -379,11 +405,13 @@ def open_files_limits() -> tuple[int, int]:
 
 
 def raise_open_files_limit(count: int) -> None:
-    """Let this process have ``count`` files open, or as many as the system permits."""
-    import resource  # late: the first imports of a script delay its workers
+    """Raise the soft limit on open files to ``count``, or as far as the system allows."""
+    # Imported lazily, because early imports delay the start of a script's workers.
+    import resource
 
     soft, hard = open_files_limits()
     if soft < (wanted := min(count, hard)):
         kind = resource.RLIMIT_NOFILE
-        with suppress(OSError, ValueError):  # it then works with the present limit
+        # If the system rejects the new limit, continue with the current one.
+        with suppress(OSError, ValueError):
             resource.setrlimit(kind, (wanted, resource.getrlimit(kind)[1]))

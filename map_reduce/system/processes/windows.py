@@ -1,7 +1,7 @@
-"""Worker processes on Windows. ``posix.py`` documents the interface.
+"""Manages worker processes on Windows. ``posix.py`` documents the interface.
 
-Only the parent has a handle of a worker's job object. Windows closes it when the parent ends in
-whatever way, and then kills all processes of the job.
+Only the parent holds a handle to a worker's job object. However the parent exits, Windows closes
+that handle and kills all processes in the job object.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ READABLE = 1
 WRITABLE = 4
 
 OPEN_FILES_MAX = 8192
-"""The limit of the C library."""
+"""The C runtime's limit on open files."""
 
 _KILL_ON_JOB_CLOSE = 0x2000
 _EXTENDED_LIMIT_INFORMATION = 9
@@ -37,7 +37,7 @@ _NO_ERROR_DIALOGS = 0x0001 | 0x0002
 _BELOW_NORMAL_PRIORITY = 0x4000
 _THIS_PROCESS = wintypes.HANDLE(-1)
 _KILLED = 1
-"""The status that the Task Manager and taskkill give to a process."""
+"""The exit status of a process that was killed by Task Manager or taskkill."""
 
 _APPEND_AND_STAT = 0x0004 | 0x0080 | 0x100000
 _SHARE_ALL = 7
@@ -67,7 +67,7 @@ _kernel.CreateJobObjectW.restype = _kernel.ReOpenFile.restype = wintypes.HANDLE
 
 
 class _JobLimits(ctypes.Structure):
-    """JOBOBJECT_EXTENDED_LIMIT_INFORMATION."""
+    """The Win32 structure JOBOBJECT_EXTENDED_LIMIT_INFORMATION."""
 
     _fields_ = (
         ("times", ctypes.c_int64 * 2),
@@ -88,7 +88,7 @@ def _checked(result: int | None) -> int:
 
 
 def at_fork(**hooks: Callable[[], object]) -> None:
-    """There are no forks."""
+    """Do nothing, because Windows has no fork."""
 
 
 def awake_s() -> float:
@@ -98,7 +98,7 @@ def awake_s() -> float:
 
 
 class Lifeline:
-    """A job object that kills its processes when it is closed."""
+    """A Windows job object that kills its processes when its handle is closed."""
 
     def __init__(self) -> None:
         self._job: Any = wintypes.HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
@@ -123,15 +123,20 @@ class Lifeline:
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    pair = socket.socketpair()  # over TCP
+    # Windows emulates socket pairs with TCP, so Nagle's algorithm has to be disabled.
+    pair = socket.socketpair()
     for end in pair:
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return pair
 
 
 class ChildProcess:
-    """It gets its socket through standard input when it is in its job. So it starts nothing outside
-    the job, and ends by itself if the parent ends before that."""
+    """A new Python process that runs in a job object.
+
+    The child receives its socket through standard input, after it has been added to the job object.
+    It therefore cannot start processes outside the job object, and it exits if the parent dies
+    first.
+    """
 
     def __init__(
         self,
@@ -144,7 +149,8 @@ class ChildProcess:
     ) -> None:
         import subprocess
 
-        # In a virtual environment, sys.executable only launches the interpreter as another process.
+        # In a virtual environment, sys.executable is only a launcher that starts the real
+        # interpreter as another process.
         program = python = find_python()
         if python == sys.executable:
             program = getattr(sys, "_base_executable", python)
@@ -191,7 +197,8 @@ def describe_status(status: int) -> str:
 
 
 def was_killed(status: int) -> bool:
-    return status in (_KILLED, 0xFFFFFFFF)  # the second is that of Stop-Process
+    # 0xFFFFFFFF is the exit status after PowerShell's Stop-Process.
+    return status in (_KILLED, 0xFFFFFFFF)
 
 
 def join_parent() -> tuple[socket.socket, int]:
@@ -200,7 +207,7 @@ def join_parent() -> tuple[socket.socket, int]:
         os.dup2(empty.fileno(), 0)
     connection = socket.fromshare(shared)
     connection.set_inheritable(False)
-    # The folder that was added last is the first in the list.
+    # The list starts with the most recently added folder, so add the folders in reverse.
     for folder in reversed(os.environ.pop(_FOLDERS_VARIABLE, "").split(";")):
         if os.path.isdir(folder):
             os.add_dll_directory(folder)
@@ -208,7 +215,7 @@ def join_parent() -> tuple[socket.socket, int]:
 
 
 def die_with(lifeline: int) -> None:
-    """The job object sees to that."""
+    """Do nothing, because the job object already kills the worker when its parent exits."""
 
 
 @contextmanager
@@ -226,17 +233,18 @@ def enter_parents_folder() -> None:
 
 
 def _enter(folder: str) -> None:
-    with suppress(OSError):  # it was deleted; the job's functions get a warning if they need it
+    # The folder may have been deleted. If the job's functions need it, a warning is shown later.
+    with suppress(OSError):
         os.chdir(folder)
 
 
 def kill_own_group() -> None:
-    """The others end when the parent closes the job."""
+    """Kill this process. Its children are killed when the parent closes the job object."""
     _kernel.TerminateProcess(_THIS_PROCESS, _KILLED)
 
 
 def limit_resources(file_bytes_max: int, open_files_max: int) -> None:
-    """Windows has neither limit. A crash must not wait for a click in a dialog."""
+    """Disable crash dialogs, which would block the worker. Windows supports neither file limit."""
     _kernel.SetErrorMode(_NO_ERROR_DIALOGS)
 
 
@@ -252,7 +260,7 @@ def count_children() -> int:
 
 
 def socket_identity(number: int) -> object:
-    """Sockets are no descriptors, so code that closes all descriptors leaves them alone."""
+    """Return ``number``. Windows sockets are not file descriptors, so ``os.close`` spares them."""
     return number
 
 
@@ -265,12 +273,13 @@ def open_output(path: Path) -> int:
 
 
 def read_output(file: int, size: int, position: int) -> bytes:
-    os.lseek(file, position, os.SEEK_SET)  # the writer has a position of its own
+    # Seeking is safe, because the writer has its own file position.
+    os.lseek(file, position, os.SEEK_SET)
     return os.read(file, size)
 
 
 def free_output(file: int, upto: int) -> None:
-    """The space is freed when the process is replaced."""
+    """Do nothing. On Windows, the disk space is released when the worker is replaced."""
 
 
 def open_untrusted(path: Path) -> int:
@@ -310,7 +319,7 @@ new_poller = _Poller
 
 
 class Wakeup:
-    """Windows can wait only for sockets."""
+    """Wakes a polling thread through a socket pair, because Windows can only select on sockets."""
 
     def __init__(self) -> None:
         self._read_end, self._write_end = socket_pair()
@@ -334,20 +343,25 @@ class Wakeup:
 
 
 def initial_environment() -> dict[str, str]:
-    return {name.upper(): value for name, value in nt.environ.items()}  # os.environ is a copy
+    # os.environ is a copy, so nt.environ still has the initial values.
+    return {name.upper(): value for name, value in nt.environ.items()}
 
 
 def apply_time_zone() -> None:
-    """A process keeps the zone with which it has started, as the script does."""
+    """Do nothing. On Windows, a worker keeps its initial time zone, just as the script does."""
 
 
 def library_folders() -> list[str]:
-    """Python keeps no list of them, so this asks the loader. Folders named ``*.libs`` are left out:
-    wheels add those on import, and waiting workers need not be replaced for that."""
+    """Return the folders added with ``os.add_dll_directory``, by querying the Windows loader.
+
+    Python keeps no list of them. Folders named ``*.libs`` are omitted: wheels add these on import,
+    which is no reason to replace idle workers.
+    """
     path = ctypes.c_wchar_p()
     unused = ctypes.c_void_p()
     results = ctypes.byref(path), ctypes.byref(unused)
-    find_path = getattr(_loader, "LdrGetDllPath", None)  # Microsoft does not document it
+    # LdrGetDllPath is undocumented, so it may be missing.
+    find_path = getattr(_loader, "LdrGetDllPath", None)
     if find_path is None or find_path("python.dll", _SEARCH_USER_FOLDERS, *results) != 0:
         return []
     folders = (path.value or "").split(";")
@@ -364,4 +378,4 @@ def open_files_limits() -> tuple[int, int]:
 
 
 def raise_open_files_limit(count: int) -> None:
-    """It is at its highest from the start."""
+    """Do nothing, because the limit on Windows is already at its maximum."""
