@@ -40,12 +40,20 @@ STATM = f"{PROC}/self/statm"
 SPARE_SHARE = 0.1
 """Fraction of the machine's memory to leave free for other programs."""
 
-CROWDED_SHARE, CROWDED_BYTES_MAX = 4, 512 << 20
-"""Processes without work end if less than this part of the memory is left, and less than this."""
+CROWDED_SHARE = 4
+"""Memory is tight when the free amount is below the limit divided by this number."""
 
-OOM_SCORE_MORE, OOM_SCORE_MAX = 500, 1000
-"""Without memory, Linux ends the process with the highest score. Workers get so much more than
-their node, which may have been started with a score of its own."""
+CROWDED_BYTES_MAX = 512 << 20
+"""Upper bound for the amount of free memory below which idle workers are terminated."""
+
+OOM_SCORE_MORE = 500
+"""Amount by which a worker's ``oom_score_adj`` exceeds its node's.
+
+The OOM killer picks the process with the highest score. The value is relative, because the node may
+have been started with an adjusted score.
+"""
+
+OOM_SCORE_MAX = 1000
 
 CHILDREN_INTERVAL_S = 5.0
 
@@ -298,9 +306,9 @@ def is_known_to_be_local(device: int) -> bool:
 def _find_mount(device: int) -> tuple[str, str]:
     """Return the type and mount source of a device's file system, or empty strings if unknown."""
     for mount in _read_system_file(f"{PROC}/self/mountinfo").split("\n"):
-        where, _, what = (part.split(" ") for part in mount.partition(" - "))
-        if what[0] and where[2] == f"{os.major(device)}:{os.minor(device)}":
-            return what[0], what[1]
+        mount_fields, _, fs_fields = (part.split(" ") for part in mount.partition(" - "))
+        if fs_fields[0] and mount_fields[2] == f"{os.major(device)}:{os.minor(device)}":
+            return fs_fields[0], fs_fields[1]
     return "", ""
 
 
@@ -431,16 +439,18 @@ class CgroupMemory:
 
 def is_memory_tight(room: CgroupMemory) -> bool:
     """Return whether free memory is so low that idle workers should be terminated."""
-    now = room.look()
-    if now is None:
+    headroom = room.look()
+    if headroom is None:
         return is_machine_low_on_memory()
-    return now.left_bytes < min(CROWDED_BYTES_MAX, now.limit_bytes // CROWDED_SHARE)
+    return headroom.left_bytes < min(CROWDED_BYTES_MAX, headroom.limit_bytes // CROWDED_SHARE)
 
 
 def has_memory_for(size_bytes: int, room: CgroupMemory) -> bool:
     """Return whether a new process of ``size_bytes`` fits, and memory is not already tight."""
-    now = room.look()
-    left_bytes = min(read_machine_memory()[0], math.inf if now is None else now.left_bytes)
+    headroom = room.look()
+    left_bytes = min(
+        read_machine_memory()[0], math.inf if headroom is None else headroom.left_bytes
+    )
     return size_bytes < left_bytes and not is_memory_tight(room)
 
 

@@ -66,14 +66,14 @@ def _read_ticks(stat: Path) -> tuple[int, int] | None:
         times = psutil.cpu_times()
         busy_s = times.user + times.system + getattr(times, "nice", 0)
         return int(100 * busy_s), int(100 * (busy_s + times.idle))
-    idle, waiting_for_disks = ticks[3:5]
-    return sum(ticks) - idle - waiting_for_disks, sum(ticks)
+    idle, iowait = ticks[3:5]
+    return sum(ticks) - idle - iowait, sum(ticks)
 
 
 def _measure_memory() -> tuple[int, int]:
     """Return the used and total memory in bytes: the container's if limited, or else the
     machine's."""
-    if (room := CgroupMemory().look()) is not None:
-        return max(0, room.limit_bytes - room.left_bytes), room.limit_bytes
+    if (headroom := CgroupMemory().look()) is not None:
+        return max(0, headroom.limit_bytes - headroom.left_bytes), headroom.limit_bytes
     available, total = read_machine_memory()
     return (int(total - available), int(total)) if total < math.inf else (0, 0)

@@ -36,8 +36,8 @@ def _reports_writes() -> bool:
 
 
 def _read_pagemap(array: Any) -> Any:
-    first, inset = divmod(array.ctypes.data, mmap.PAGESIZE)
-    entries = numpy.empty(-(-(inset + array.nbytes) // mmap.PAGESIZE), "u8")
+    first, offset_in_page = divmod(array.ctypes.data, mmap.PAGESIZE)
+    entries = numpy.empty(-(-(offset_in_page + array.nbytes) // mmap.PAGESIZE), "u8")
     try:
         with open(f"{PROC}/self/pagemap", "rb") as file:
             file.seek(first * _ENTRY_BYTES)
@@ -46,5 +46,5 @@ def _read_pagemap(array: Any) -> Any:
     except OSError:
         return None
     is_mapped = (entries & numpy.uint64(_PRESENT | _SWAPPED)) != 0
-    is_own = (entries & numpy.uint64(_OF_FILE)) == 0
-    return numpy.flatnonzero(is_mapped & is_own) * mmap.PAGESIZE - inset
+    is_private = (entries & numpy.uint64(_OF_FILE)) == 0
+    return numpy.flatnonzero(is_mapped & is_private) * mmap.PAGESIZE - offset_in_page

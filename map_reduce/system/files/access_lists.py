@@ -22,12 +22,12 @@ _RIGHTS = {
 def grants_to_everyone(access_list: str, *, reading: bool) -> bool:
     """Return whether an ACL grants write access to all users. With ``reading``, read access
     counts."""
-    asked = _READ | _WRITE if reading else _WRITE
+    checked_rights = _READ | _WRITE if reading else _WRITE
     for rights, who in re.findall(r"\(A;\w*;(\w*);[^;]*;[^;]*;([^;)]+)", access_list):
         if rights.startswith("0x"):
             masks = [int(rights, 16)]
         else:
             masks = [_RIGHTS.get(right, 0) for right in re.findall("..", rights)]
-        if who in _EVERYONE and any(mask & asked for mask in masks):
+        if who in _EVERYONE and any(mask & checked_rights for mask in masks):
             return True
     return "NO_ACCESS_CONTROL" in access_list or "D:" not in access_list

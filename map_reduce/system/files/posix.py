@@ -24,8 +24,9 @@ _ACCESS_ATTRIBUTES = ("system.posix_acl_access", "system.nfs4_acl", "security.se
 
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
 
-_CS_DARWIN_USER_TEMP_DIR, _CS_DARWIN_USER_CACHE_DIR = 65537, 65538
-"""Names for ``confstr`` on macOS, which Python knows only by their numbers."""
+# Python has no names for these macOS confstr constants.
+_CS_DARWIN_USER_TEMP_DIR = 65537
+_CS_DARWIN_USER_CACHE_DIR = 65538
 
 read_at = os.pread
 """Read ``size`` bytes at ``offset`` from a descriptor, like ``os.pread``. Thread-safe.

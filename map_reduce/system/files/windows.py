@@ -84,8 +84,14 @@ def _last_error(path: AnyPath | None = None) -> OSError:
 
 
 def open_descriptor(path: AnyPath, flags: int, attributes: int = 0) -> int:
-    access = _READ | _WRITE if flags & os.O_RDWR else _WRITE if flags & os.O_WRONLY else _READ
-    if flags & os.O_APPEND:  # without the right to write elsewhere, each write goes to the end
+    if flags & os.O_RDWR:
+        access = _READ | _WRITE
+    elif flags & os.O_WRONLY:
+        access = _WRITE
+    else:
+        access = _READ
+    if flags & os.O_APPEND:
+        # With append access but no general write access, every write goes to the end of the file.
         access = _READ | _APPEND
     if flags & os.O_CREAT:
         existing = _CREATE_ALWAYS if flags & os.O_TRUNC else _OPEN_ALWAYS
@@ -137,9 +143,9 @@ def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
 
 
 def lock_file(descriptor: int, *, wait: bool = False) -> None:
-    how = _LOCK_EXCLUSIVE if wait else _LOCK_EXCLUSIVE | _LOCK_AT_ONCE
-    place = ctypes.byref(_Overlapped(offset=_LOCKED_OFFSET))
-    if not _kernel.LockFileEx(msvcrt.get_osfhandle(descriptor), how, 0, 1, 0, place):
+    flags = _LOCK_EXCLUSIVE if wait else _LOCK_EXCLUSIVE | _LOCK_AT_ONCE
+    overlapped = ctypes.byref(_Overlapped(offset=_LOCKED_OFFSET))
+    if not _kernel.LockFileEx(msvcrt.get_osfhandle(descriptor), flags, 0, 1, 0, overlapped):
         if (error := _last_error()).winerror == _LOCK_VIOLATION:
             raise BlockingIOError(errno.EAGAIN, "the file is locked")
         raise error

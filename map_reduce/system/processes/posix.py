@@ -226,9 +226,9 @@ def limit_resources(file_bytes_max: int, open_files_max: int) -> None:
     bounds = [(resource.RLIMIT_CORE, 0), (resource.RLIMIT_FSIZE, file_bytes_max)]
     if open_files_max:
         bounds.append((resource.RLIMIT_NOFILE, open_files_max))
-    for kind, most in bounds:
+    for kind, requested in bounds:
         _, hard = resource.getrlimit(kind)
-        bound = most if hard == resource.RLIM_INFINITY else min(most, hard)
+        bound = requested if hard == resource.RLIM_INFINITY else min(requested, hard)
         resource.setrlimit(kind, (bound, bound))
 
 
