@@ -1,7 +1,7 @@
 """Hides the differences between Linux, macOS and Windows.
 
-Each topic has one interface, and a module for each kind of system. A few modules outside this
-package also check the system, most of them with the constants below.
+Each topic has one interface, with separate implementations for POSIX and Windows. A few modules
+outside this package also check the platform, mostly through the constants below.
 
 Every process uses this package. Start with ``files/`` or ``processes/``.
 """
@@ -23,11 +23,11 @@ _WITHOUT_LINUX = (
 )
 _ON_WINDOWS = ("on Windows, nothing limits the size and number of the files that workers write",)
 LIMITATIONS = () if IS_LINUX else (*_WITHOUT_LINUX, *_ON_WINDOWS * IS_WINDOWS)
-"""What workers do less well here than on Linux, for ``map-reduce doctor``."""
+"""The limitations of workers on this system compared with Linux, for ``map-reduce doctor``."""
 
 
 def refuse_on_windows(feature: str) -> None:
-    """Raise on Windows that ``feature``, such as "a cluster", is not available there."""
+    """On Windows, raise a ConfigError saying that ``feature`` (e.g. "a cluster") is unavailable."""
     if IS_WINDOWS:
         from map_reduce.errors import ConfigError
 
@@ -39,8 +39,10 @@ def refuse_on_windows(feature: str) -> None:
 
 
 def require_module(name: str, purpose: str) -> None:
-    """Import a module of the standard library that Python can be built without, or raise
-    ConfigError. ``purpose`` is what needs it, such as "a cluster"."""
+    """Import an optional module of the standard library, or raise ConfigError if it is missing.
+
+    ``purpose`` names the feature that needs the module, such as "a cluster".
+    """
     try:
         __import__(name)
     except ImportError as error:
@@ -53,18 +55,23 @@ def require_module(name: str, purpose: str) -> None:
 
 
 def find_python() -> str:
-    """Return the interpreter for workers. A program that embeds Python, such as uWSGI, can name it
-    with ``multiprocessing.set_executable``."""
+    """Return the path of the Python interpreter for workers.
+
+    A program that embeds Python, such as uWSGI, can set it with ``multiprocessing.set_executable``.
+    """
     if _is_python(sys.executable) or "multiprocessing.spawn" not in sys.modules:
         return sys.executable
-    from multiprocessing import spawn  # set_executable has loaded it
+    # This import is free, because the check above found the module already loaded.
+    from multiprocessing import spawn
 
     return os.fsdecode(spawn.get_executable() or sys.executable)
 
 
 def refuse_frozen_program() -> None:
-    """Raise ConfigError in a frozen program, which would start itself in place of each worker.
-    Another interpreter is no help, because it cannot import the modules inside the program."""
+    """Raise ConfigError in a frozen program, which would relaunch itself instead of a worker.
+
+    Using another interpreter would not help, because it could not import the bundled modules.
+    """
     if getattr(sys, "frozen", False) and not _is_python(sys.executable):
         from map_reduce.errors import ConfigError
 
@@ -76,6 +83,6 @@ def refuse_frozen_program() -> None:
 
 
 def _is_python(program: str | None) -> bool:
-    """Whether the file has the name of an interpreter, such as python3.13t or pythonw.exe."""
+    """Return whether a program is named like a Python interpreter, such as python3.13t."""
     name = os.path.basename(program or "").lower().removesuffix(".exe")
     return name.rstrip("0123456789._dtw") in ("python", "pypy")

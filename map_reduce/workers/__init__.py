@@ -1,5 +1,5 @@
 """Manages the processes in which user code runs.
 
 ``pool/`` runs on the node, ``child/`` runs in the worker processes, and both sides use the other
-modules. Start with ``pool/pool.py``. The work of an attempt is in ``execution/``.
+modules. Start with ``pool/pool.py``. The code that executes an attempt is in ``execution/``.
 """

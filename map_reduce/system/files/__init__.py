@@ -2,16 +2,16 @@
 
 Every process uses this package. Start with ``posix.py``; ``windows.py`` has the same functions.
 
-Windows differs in ways that callers must know:
+Callers must be aware of these differences on Windows:
 
-- A file that ``open`` has opened can be neither renamed nor deleted, unless the ``opener`` was
-  :data:`DELETABLE` or :func:`open_descriptor`. Even then its name can stay until it is closed, and
+- An open file cannot be renamed or deleted, unless it was opened with :data:`DELETABLE` or
+  :func:`open_descriptor` as the ``opener``. Even then, its name can persist until it is closed, and
   no other file can replace it.
-- A folder with an open file can be neither renamed nor deleted.
-- A virus scanner opens new files for a moment, so :func:`replace_file`, :func:`delete_file` and
-  :func:`remove_tree` wait for that.
+- A folder that contains an open file cannot be renamed or deleted.
+- Virus scanners briefly open new files, so :func:`replace_file`, :func:`delete_file` and
+  :func:`remove_tree` retry for a short time.
 
-All functions raise OSError, unless they say otherwise. ``posix.py`` describes each of them.
+All functions can raise OSError unless documented otherwise. ``posix.py`` has their docstrings.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ is_pipe_empty = _system.is_pipe_empty
 
 
 def open_for_writing(path: AnyPath) -> BinaryIO:
-    """Open a file as ``open(path, "wb")`` does, even if it exists and is hidden.
+    """Open a file like ``open(path, "wb")``, but also succeed if it exists and is hidden.
 
-    Windows refuses that mode for a hidden file, and Samba hides all names that begin with a dot.
+    Windows rejects that mode for hidden files, and Samba hides all names that start with a dot.
     """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o666)
     try:
@@ -80,11 +80,11 @@ def open_for_writing(path: AnyPath) -> BinaryIO:
 
 
 def write_file(path: AnyPath, data: bytes) -> None:
-    """Replace the contents of a file, which can be missing or hidden."""
+    """Write ``data`` to a file, creating it or replacing its contents, even if it is hidden."""
     with open_for_writing(path) as file:
         file.write(data)
 
 
 def file_identity(status: os.stat_result) -> tuple[int, int]:
-    """Return the device and the inode, in 64 bits each. Inodes of ReFS on Windows have 128."""
+    """Return a file's device and inode, folding the 128-bit inodes of ReFS into 64 bits."""
     return status.st_dev, (status.st_ino ^ status.st_ino >> 64) & (1 << 64) - 1

@@ -20,17 +20,19 @@ else:
     from map_reduce.system.processes import posix as _system
 
 HAS_FORK_SERVER = sys.platform == "linux"
-"""On other systems, a fork of a process that has not executed another program is not reliable: on
-macOS, system libraries start threads of their own."""
+"""Whether workers can be forked from a fork server, which is only the case on Linux.
 
-# In the parent
+Elsewhere, fork without exec is unreliable. On macOS, system libraries start their own threads.
+"""
+
+# Used by the parent process
 ChildProcess = _system.ChildProcess
 Lifeline = _system.Lifeline
 socket_pair = _system.socket_pair
 describe_status = _system.describe_status
 was_killed = _system.was_killed
 
-# In the worker
+# Used by the worker process
 join_parent = _system.join_parent
 die_with = _system.die_with
 in_parents_folder = _system.in_parents_folder
@@ -41,7 +43,7 @@ lower_priority = _system.lower_priority
 count_children = _system.count_children
 socket_identity = _system.socket_identity
 
-# Its output
+# The worker's output files
 create_output = _system.create_output
 open_output = _system.open_output
 read_output = _system.read_output
@@ -49,14 +51,14 @@ free_output = _system.free_output
 open_untrusted = _system.open_untrusted
 make_appending = _system.make_appending
 
-# Waiting
+# Polling and clocks
 new_poller = _system.new_poller
 READABLE = _system.READABLE
 WRITABLE = _system.WRITABLE
 Wakeup = _system.Wakeup
 awake_s = _system.awake_s
 
-# This process
+# State of the current process
 at_fork = _system.at_fork
 initial_environment = _system.initial_environment
 apply_time_zone = _system.apply_time_zone
