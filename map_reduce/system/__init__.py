@@ -14,7 +14,15 @@ import sys
 IS_LINUX = sys.platform == "linux"
 IS_MACOS = sys.platform == "darwin"
 IS_WINDOWS = sys.platform == "win32"
-NAME = "Windows" if IS_WINDOWS else "macOS" if IS_MACOS else "Linux" if IS_LINUX else sys.platform
+
+if IS_WINDOWS:
+    NAME = "Windows"
+elif IS_MACOS:
+    NAME = "macOS"
+elif IS_LINUX:
+    NAME = "Linux"
+else:
+    NAME = sys.platform
 
 _WITHOUT_LINUX = (
     f"on {NAME}, each worker is a new interpreter, so many small jobs take longer than on Linux",
