@@ -86,8 +86,7 @@ def _physical_bytes() -> int:
 
 
 def processors(groups: Path = GROUPS, cgroup_file: Path = PROCESS_CGROUPS) -> int:
-    """Return the number of processors available to this process. Fractional quotas are rounded
-    up."""
+    """Return the number of processors available to this process, rounding CPU quotas up."""
     if hasattr(os, "sched_getaffinity"):
         count = len(os.sched_getaffinity(0))
     else:
@@ -417,8 +416,7 @@ class CgroupMemory:
         self._node = node if node and node.limit_bytes < min(limits) else None
 
     def look(self) -> MemoryHeadroom | None:
-        """Return the headroom of the cgroup with the least free memory, or None if none has a
-        limit."""
+        """Return the smallest headroom of all cgroups, or None if no cgroup has a limit."""
         headrooms = [self._node.look()] if self._node else []
         for group in self._groups:
             limit = group.number(group.limit)

@@ -55,8 +55,7 @@ class LoadMeter:
 
 
 def _read_ticks(stat: Path) -> tuple[int, int] | None:
-    """Return the busy and total ticks summed over all processors, or None if they are
-    unavailable."""
+    """Return the busy and total ticks summed over all processors, or None if unavailable."""
     try:
         with stat.open("rb") as file:
             ticks = [int(word) for word in file.readline().split()[1:9]]
@@ -71,8 +70,7 @@ def _read_ticks(stat: Path) -> tuple[int, int] | None:
 
 
 def _measure_memory() -> tuple[int, int]:
-    """Return the used and total memory in bytes: the container's if limited, or else the
-    machine's."""
+    """Return the used and total bytes of the container, or of the machine if it has no limit."""
     if (headroom := CgroupMemory().look()) is not None:
         return max(0, headroom.limit_bytes - headroom.left_bytes), headroom.limit_bytes
     available, total = read_machine_memory()

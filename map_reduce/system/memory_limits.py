@@ -81,8 +81,7 @@ class _KernelBound:
         return min(usual_s, CLOSE_CHECK_S) if self._is_close else usual_s
 
     def check(self) -> bool:
-        """Adjust the kernel's limit to the current usage, and return whether it did.
-        Thread-safe."""
+        """Adjust the kernel's limit to the current usage. Return True on success. Thread-safe."""
         if not self._bytes_max:
             return False
         with self._lock:

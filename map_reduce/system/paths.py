@@ -51,8 +51,7 @@ def real_path(path: AnyPath) -> str:
 
 
 def relative_path(path: str, folder: str) -> str:
-    """Return ``os.path.relpath`` with forward slashes, or the absolute path if the drives
-    differ."""
+    """Return ``os.path.relpath`` with forward slashes, or an absolute path across drives."""
     try:
         return with_slashes(os.path.relpath(path, folder))
     except ValueError:

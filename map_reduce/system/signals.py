@@ -32,8 +32,7 @@ if sys.platform == "win32":
     TURN_S: float | None = 0.1
 
     class Condition(threading.Condition):
-        """A condition whose ``wait`` wakes up periodically in the main thread, so that Ctrl-C
-        works."""
+        """A condition whose ``wait`` polls in the main thread, so that Ctrl-C works."""
 
         def wait(self, timeout: float | None = None) -> bool:
             if threading.current_thread() is not threading.main_thread():

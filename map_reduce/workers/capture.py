@@ -162,8 +162,7 @@ class OutputMarker:
 
 
 class _MarkingFile(io.FileIO):
-    """A raw stream that writes a mark after each write to stdout, or before each write to
-    stderr."""
+    """A raw stream that writes a mark after each stdout write, or before each stderr write."""
 
     def __init__(self, descriptor: int, marker: OutputMarker) -> None:
         super().__init__(descriptor, "w", closefd=False)

@@ -72,8 +72,7 @@ class Recall(_Frame, frozen=True):
 
 
 class Preempt(_Frame, frozen=True):
-    """Instructs an attempt to return its unprocessed records, because another job needs its
-    slot."""
+    """Tells an attempt to return its unprocessed records, because another job needs its slot."""
 
     number: int
     is_wanted: bool  # False cancels an earlier preemption
@@ -140,8 +139,10 @@ class Report(_Frame, frozen=True):
 
 
 class GaveBack(_Frame, frozen=True):
-    """Reports that the running attempt will not map its remaining records. The outcome repeats
-    this."""
+    """Reports that the running attempt will not map its remaining records.
+
+    The attempt's outcome repeats this information.
+    """
 
     number: int
     rest: Rest

@@ -102,8 +102,7 @@ class InlinePool:
         self._is_closed = False
 
     def lend(self, functions: JobFunctions, cache: Cache | None) -> LentFunctions:
-        """Register a job's functions. The returned object's token is sent instead of their
-        pickle."""
+        """Register a job's functions, so that a token can be sent instead of their pickle."""
         lent = LentFunctions(functions, cache)
         self._lent[lent.token] = lent
         return lent
@@ -286,8 +285,7 @@ def _of_job(tasks: Sequence[Assignment], job_id: str) -> Iterator[Assignment]:
 
 @contextmanager
 def _watching(task: Assignment, tracker: ProgressTracker) -> Iterator[None]:
-    """Run the equivalent of a worker's watcher thread, if the attempt has call limits or a
-    cache."""
+    """Emulate a worker's watcher thread, if the attempt has call limits or a cache."""
     link, work = task.calls, task.order.work
     if link is None and not (isinstance(work, MapWork) and work.cache is not None):
         yield

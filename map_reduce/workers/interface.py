@@ -61,8 +61,7 @@ class WorkerPool(Protocol):
         """
 
     def withdraw(self, attempt: AttemptId) -> bool:
-        """Cancel an attempt if it has definitely not started, and return whether it was
-        cancelled."""
+        """Cancel an attempt if it has definitely not started. Return True if cancelled."""
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
         """Delete any map outputs and side inputs that the pool stores under these name prefixes."""

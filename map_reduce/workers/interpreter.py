@@ -72,8 +72,7 @@ def inherited_state() -> tuple[object, ...]:
 
 
 def without_secrets(environ: Mapping[str, str], wanted: frozenset[str]) -> dict[str, str]:
-    """Return ``environ`` without the variables that look like secrets, unless they are
-    ``wanted``."""
+    """Return ``environ`` without variables that look like secrets, except the ``wanted`` ones."""
     return {
         name: value for name, value in environ.items() if name in wanted or not looks_secret(name)
     }

@@ -163,8 +163,7 @@ class OomGuard:
         self._processor = processor or ProcessorPinning()
 
     def check(self, workers: Collection[GuardedWorker]) -> None:
-        """Measure the free memory, and pin, pause or kill workers as the module docstring
-        describes."""
+        """Measure the free memory, and pin, pause or kill workers (see the module docstring)."""
         by_pid = {worker.pid: worker for worker in workers if worker.pid and not worker.oom_kill}
         if self.wait_s is None or not by_pid or (room := self._room.look()) is None:
             self._left_bytes = 0

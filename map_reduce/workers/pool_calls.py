@@ -104,8 +104,7 @@ class _AddedBundle:
 
 
 def _map_buffers(small: str, large: dict[int, str]) -> list[memoryview]:
-    """Memory-map a bundle's buffers. Each bundle gets new mappings, so that its writes stay
-    private."""
+    """Memory-map a bundle's buffers afresh, so that other bundles cannot see its writes."""
     paths = running_task().shared_files
     packed = buffers.map_packed(paths[small])
     assert packed is not None

@@ -44,8 +44,7 @@ class PreparedCalls:
         self._calls = 0
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Defer the script's imports in this worker, so that the initializer can apply patches
-        first."""
+        """Defer the script's imports, so that the initializer can apply patches first."""
         vars(self).update(state)
         PROCESS.defers_imports = True
 

@@ -46,8 +46,7 @@ class SpawnedProcess(Protocol):
 
     @property
     def oom_kill(self) -> tuple[int, ...]:
-        """The worker's memory usage and the limit in MiB if the OOM guard killed it, or else
-        ``()``."""
+        """Memory usage and limit in MiB if the OOM guard killed the worker, otherwise ``()``."""
 
     @property
     def pid(self) -> int:

@@ -41,8 +41,7 @@ def are_needed(functions: bytes | Path) -> bool:
 
 
 class StreamPipes:
-    """Redirects file descriptors 1 and 2 to pipes, and copies the pipes' data to the output
-    files."""
+    """Redirects file descriptors 1 and 2 to pipes, and copies their data to the output files."""
 
     def __init__(self, stdout: int, stderr: int) -> None:
         self._lock = _thread.RLock()  # type: ignore[attr-defined,unused-ignore]

@@ -130,8 +130,7 @@ class _Value:
 
     @contextmanager
     def cleaning_up(self) -> Iterator[None]:
-        """Log clean-up errors instead of raising them, so that the other values are cleaned up
-        too."""
+        """Log clean-up errors instead of raising them, so that other clean-ups still run."""
         try:
             yield
         except Exception as error:  # noqa: BLE001  user code can raise anything
@@ -202,8 +201,7 @@ def _is_async(function: Callable[[], Any]) -> bool:
 
 
 def _claim(maker: Maker, loop: asyncio.AbstractEventLoop | None) -> tuple[_Value, bool]:
-    """Return the function's ``_Value``, and whether it is new, so that the caller must set it
-    up."""
+    """Get or create the function's ``_Value``. Also return whether the caller must set it up."""
     values = _stores.get().values
     if (value := values.get((maker, loop))) is None:
         new = _Value(maker, loop)

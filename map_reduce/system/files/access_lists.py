@@ -20,8 +20,7 @@ _RIGHTS = {
 
 
 def grants_to_everyone(access_list: str, *, reading: bool) -> bool:
-    """Return whether an ACL grants write access to all users. With ``reading``, read access
-    counts."""
+    """Return whether an ACL lets all users write, or, if ``reading`` is true, read or write."""
     checked_rights = _READ | _WRITE if reading else _WRITE
     for rights, who in re.findall(r"\(A;\w*;(\w*);[^;]*;[^;]*;([^;)]+)", access_list):
         if rights.startswith("0x"):

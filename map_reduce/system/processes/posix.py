@@ -42,8 +42,7 @@ read_output = os.pread
 
 
 def awake_s() -> float:
-    """Return the time on a system-wide monotonic clock that pauses while the machine is
-    suspended."""
+    """Return the time on a system-wide monotonic clock that pauses during system suspend."""
     return time.monotonic()
 
 
@@ -116,8 +115,7 @@ class ChildProcess:
         self.pid = self._popen.pid
 
     def has_ended(self) -> bool:
-        """Return whether the child has exited. If possible, leave it unreaped to reserve its
-        pid."""
+        """Return whether the child has exited. Avoids reaping it, so its pid stays reserved."""
         # On macOS, os.waitid requires Python 3.13.
         if self._popen.returncode is not None or not hasattr(os, "waitid"):
             return self._popen.poll() is not None
@@ -167,8 +165,7 @@ def join_parent() -> tuple[socket.socket, int]:
 
 
 def die_with(lifeline: int) -> None:
-    """Arrange for this process group to be killed when the parent exits, even if Python is
-    stuck."""
+    """Ensure that this process group is killed when the parent exits, even if Python is stuck."""
     os.set_inheritable(lifeline, False)
     if signal_on_close(lifeline, signal.SIGKILL, -os.getpgrp()):
         return
@@ -257,8 +254,7 @@ def count_children() -> int:
 
 
 def socket_identity(number: int) -> object:
-    """Return a value that changes if user code closes or replaces the socket descriptor
-    ``number``."""
+    """Return a value that changes if user code closes or replaces a socket's descriptor."""
     try:
         status = os.fstat(number)
     except OSError:
@@ -373,8 +369,10 @@ def library_folders() -> list[str]:
 
 
 def read_umask() -> int | None:
-    """Return the umask, or None if unknown. Avoids ``os.umask``, which changes it for all
-    threads."""
+    """Return the umask, or None if it is unknown.
+
+    This avoids ``os.umask``, which would temporarily change the umask for all threads.
+    """
     with suppress(OSError, ValueError):
         status = os.open("/proc/self/status", os.O_RDONLY)
         try:

@@ -70,8 +70,7 @@ def _send(handle: socket.socket, kind: bytes, *numbers: int) -> None:
 
 
 class _ForkedChild:
-    """The fork server's record of a worker, until it is reaped and its slot has closed the
-    handle."""
+    """The fork server's record of a worker, until it is reaped and its handle is closed."""
 
     def __init__(self, pid: int, handle: socket.socket) -> None:
         self.handle = handle

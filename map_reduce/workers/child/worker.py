@@ -393,8 +393,7 @@ class WorkerProcess:
             processes.kill_own_group()
 
     def _listen(self) -> None:
-        """Handle the node's messages and monitor the running attempt, until the node
-        disconnects."""
+        """Handle messages and monitor the running attempt, until the node disconnects."""
         poller = processes.new_poller()
         poller.register(self._connection.socket, processes.READABLE)
         # The time of the last report sent or message received.
@@ -496,10 +495,10 @@ class _OwnIdentity(tuple[int]):
 
 
 def _name_process(node: str, number: int) -> None:
-    """Set the name and number of ``multiprocessing.current_process()`` once that module is
-    imported.
+    """Set the name and number of ``multiprocessing.current_process()``.
 
-    Programs use the name to choose a scratch file, and the number to choose a GPU or core.
+    This is deferred until ``multiprocessing`` is imported. Programs use the name to choose a
+    scratch file, and the number to choose a GPU or core.
     """
 
     def set_name(multiprocessing: ModuleType) -> None:

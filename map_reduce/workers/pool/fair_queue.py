@@ -101,8 +101,7 @@ class FairQueue:
         return any(task.is_preempted for share in preempted_jobs for task in share.running)
 
     def keeps_others_waiting(self, job: JobKey) -> bool:
-        """Return whether another job is waiting for a slot or GPUs, rather than for its worker
-        limit."""
+        """Return whether another job that is below its worker limit has queued tasks."""
         return any(
             share.waiting and not 0 < other.workers_max <= len(share.running)
             for other, share in self._shares.items()
@@ -133,8 +132,7 @@ class FairQueue:
         self._receive(task).waiting.append(task)
 
     def has_room(self, job: JobKey) -> bool:
-        """Return whether the job's limits and the other jobs' shares allow it to run another
-        task."""
+        """Return whether the job's limits and other jobs' shares let it run another task."""
         share = self._shares.get(job.whole)
         if share is not None and 0 < job.workers_max <= len(share.running):
             return False
@@ -244,8 +242,7 @@ class FairQueue:
     def _share_to_continue(
         self, job: JobKey | None, now_s: float, ending: int = 0
     ) -> JobShare | None:
-        """Return the share of a slot's current job if the slot should stay with that job, or else
-        None.
+        """Return the share of a slot's job, or None if the slot should switch to another job.
 
         ``ending`` is the number of the job's running tasks that will have finished by then.
         """

@@ -80,8 +80,7 @@ class JobShare(msgspec.Struct, eq=False):
         return bool(self.waiting) and not (self.running or self.ended_s or self.was_preempted)
 
     def set_first_turn(self, others: Sequence[JobShare], debt_s: float) -> None:
-        """Set the length of a new job's first turn, which is shorter if other jobs have more
-        weight.
+        """Set the length of a new job's first turn, scaled by its relative weight.
 
         Args:
             debt_s: how far the preceding new jobs are ahead in used time. This job inherits their
@@ -95,8 +94,7 @@ class JobShare(msgspec.Struct, eq=False):
             self.first_turn_s = max(FIRST_TURN_S_MIN, turn_s * self.weight / weight_max)
 
     def count_tasks(self, now_s: float) -> int:
-        """Count the job's tasks on this node, including expected replacements for finished
-        tasks."""
+        """Count the job's tasks on this node, including those that are expected soon."""
         wait_s = NEXT_GPU_TASK_S if self.job.gpus else NEXT_TASK_S
         while self.unreplaced and now_s - self.unreplaced[0] > wait_s:
             self.unreplaced.popleft()

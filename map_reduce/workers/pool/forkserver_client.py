@@ -103,8 +103,7 @@ class ForkServer:
             self._requests.send("\0".join(options).encode()[:OPTIONS_BYTES_MAX])
 
     def is_fresh(self) -> bool:
-        """Return whether a new fork server would have the same inherited state and package
-        versions."""
+        """Return whether a new fork server would have the same state and package versions."""
         if self.modules and self._installed != installed_at():
             return False
         return self._process.origin == inherited_state()

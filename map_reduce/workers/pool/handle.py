@@ -157,8 +157,7 @@ class WorkerHandle:
         return self._folder
 
     def send(self, message: ToWorker) -> None:
-        """Queue a message, and send as much as possible without blocking. :meth:`pump` sends the
-        rest.
+        """Send as much of a message as possible without blocking. :meth:`pump` sends the rest.
 
         Raises:
             ProtocolError: the message is too large.
@@ -250,8 +249,7 @@ class WorkerHandle:
         self._process.kill()
 
     def end(self) -> str:
-        """Kill and reap the worker and its process group, delete its files, and close its
-        descriptors.
+        """Kill and reap the worker's process group, and release its files and descriptors.
 
         Returns a human-readable description of how the worker exited.
         """

@@ -247,8 +247,7 @@ class IdleWorkers:
             self._arrived.notify_all()
 
     def give_back(self, worker: WorkerHandle) -> None:
-        """Add a worker that a slot has released to the idle list, or retire it if its job is
-        over."""
+        """Add a released worker to the idle list, or retire it if its job has finished."""
         if worker.job_is_over:
             self.discard(worker)
             return
@@ -287,8 +286,7 @@ class IdleWorkers:
         self._spares_wanted = max(self._spares_wanted, processes)
 
     def end_job(self, job_id: str) -> None:
-        """Terminate a finished job's workers. Busy workers are terminated when they are
-        released."""
+        """Terminate a finished job's workers. Busy workers exit when they are released."""
         for worker in self._in_use:
             worker.job_is_over = worker.job_is_over or worker.belongs_to(job_id)
         over = [worker for worker in self._assigned if worker.belongs_to(job_id)]
@@ -428,8 +426,7 @@ class IdleWorkers:
                 self._end(worker)
 
     def _let_clean_up(self, retiring: list[WorkerHandle]) -> list[WorkerHandle]:
-        """Start the clean-up of retiring workers that need it. Return those that can be killed
-        now."""
+        """Start or poll the clean-up of retiring workers. Return the workers to kill now."""
         now_s = time.monotonic()
         done = []
         for worker in retiring:

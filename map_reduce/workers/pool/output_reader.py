@@ -94,8 +94,7 @@ class OutputReader:
 
     @property
     def is_long(self) -> bool:
-        """Whether the output files are so large that the worker should be replaced to delete
-        them."""
+        """Whether the output files are large enough to justify replacing the worker."""
         return sum(stream.position for stream in self._streams()) > FREED_BYTES
 
     def skip(self) -> None:

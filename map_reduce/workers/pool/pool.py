@@ -156,8 +156,7 @@ class ProcessWorkerPool:
         return self._checks if task.is_check else self._tasks
 
     def _assign_slot(self, group: _SlotGroup, task: Assignment) -> bool:
-        """Assign the attempt to a free slot, and return whether it got one. Call with the lock
-        held."""
+        """Assign the attempt to a free slot, or return False. Call with the lock held."""
         if not (group.has_free_slot() and group.queue.has_room(task.job)):
             return False
         group.queue.begin(task)
@@ -305,8 +304,7 @@ class ProcessWorkerPool:
         self._spawner.disown()
 
     def _gave_back(self, task: Assignment, rest: Rest) -> None:
-        """Report the records that an attempt returned. Runs in a slot's thread, without the
-        lock."""
+        """Report an attempt's returned records. Runs in a slot's thread, without the lock."""
         try:
             task.gave_back(rest)
         except Exception:
@@ -320,8 +318,10 @@ class ProcessWorkerPool:
             log.exception("the callback of %s failed", task.order.attempt)
 
     def _finished(self, task: Assignment, outcome: Outcome | None, output: OutputData) -> None:
-        """Report an outcome unless the attempt was stopped. Runs in a slot's thread, without the
-        lock."""
+        """Report an attempt's outcome, unless the attempt was stopped.
+
+        Runs in a slot's thread, without the lock.
+        """
         if task.job.is_limited:
             self._fill_slots(self._group_for(task))
         if outcome is None:

@@ -35,8 +35,7 @@ class WorkerShares:
         return max(1, self._processors // workers)
 
     def take(self, job: JobKey) -> WorkerShare | None:
-        """Reserve resources for a new worker of the job. Return None if a worker must exit
-        first."""
+        """Reserve resources for a new worker. Return None if another worker must exit first."""
         free = self.free_gpus()
         workers = sum(share.job.whole == job.whole for share in self._taken)
         if len(free) < job.gpus or 0 < job.workers_max <= workers:

@@ -54,8 +54,7 @@ class ShareHistory:
         return share
 
     def note_departure(self, share: JobShare, present: Sequence[JobShare], now_s: float) -> None:
-        """Record that a job has no more tasks on the node. Only called while shares are
-        enforced."""
+        """Record that a job has no more tasks on the node. Called while shares are enforced."""
         least_s = least_used_s(present, now_s)
         if share.was_preempted:
             self._absent = {

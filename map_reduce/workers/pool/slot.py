@@ -214,8 +214,7 @@ class Slot:
         return True
 
     def _attempt(self, task: Assignment) -> tuple[Outcome | None, OutputData]:
-        """Run an attempt, and return its outcome and output. The outcome is None if it was
-        stopped."""
+        """Run an attempt. Return its outcome (None if it was stopped) and its output."""
         try:
             if task is self._sent_ahead:
                 self._sent_ahead = None
@@ -274,8 +273,7 @@ class Slot:
                 self.wake()
 
     def _send_ahead(self, current: Assignment) -> None:
-        """Send the job's next attempt ahead, if attempts are short and enough of them are
-        queued."""
+        """Send the job's next attempt ahead, if attempts are short and enough are queued."""
         worker = self._worker
         if worker is None or worker.job is None or current.is_last:
             return
@@ -305,8 +303,7 @@ class Slot:
         return worker.attempts >= self._attempts_max and not worker.holds_values
 
     def _recall(self, is_long: bool) -> None:
-        """Recall the attempt that was sent ahead, if it was cancelled or the current one is
-        slow."""
+        """Recall the next attempt if it was cancelled, or if the current attempt is slow."""
         if self._sent_ahead is None or self._worker is None or self._worker.recalling:
             return
         if is_long or self._is_unwanted(self._sent_ahead):
@@ -455,8 +452,7 @@ class Slot:
         self._end_worker()
 
     def _rescue_journals(self, task: Assignment) -> None:
-        """Collect the call journals that remain in the folder of a worker that is being
-        terminated."""
+        """Collect the call journals from the folder of a worker that is being terminated."""
         assert self._worker is not None
         if task.calls is None:
             return
@@ -592,8 +588,7 @@ class Slot:
         return self._worker
 
     def _release_worker(self) -> None:
-        """Return the worker to the idle list for its job's later attempts. Call with the lock
-        held."""
+        """Return the slot's worker to the idle list. Call with the lock held."""
         if self._worker is not None:
             self._idle.give_back(self._worker)
             self._worker = None

@@ -201,8 +201,7 @@ class WorkerSpawner:
         return interpreter
 
     def _watch_memory(self) -> None:
-        """Run the OOM guard for workers with their own interpreter. Fork servers guard their
-        forks."""
+        """Run the OOM guard for non-forked workers. Fork servers guard their own children."""
         if (room := CgroupMemory()).look() is None:
             return
         # Imported lazily, because few nodes run the guard in their own process.
@@ -247,8 +246,7 @@ class WorkerSpawner:
             self._free_memory()
 
     def has_packages(self, imports: bytes) -> bool:
-        """Return whether a job with these imports would get other preloaded packages than a
-        spare."""
+        """Return whether a job with these imports has its own preloading fork server."""
         if not imports:
             return False
         with self._lock:
@@ -256,8 +254,7 @@ class WorkerSpawner:
             return own is not None and own is not self._preloaded_server(b"")
 
     def _preloaded_server(self, imports: bytes) -> ForkServer | None:
-        """Return the preloading fork server for a job's imports, if any. Call with the lock
-        held."""
+        """Return the preloading fork server for ``imports``, if any. Call with the lock held."""
         if imports in self._preloads:
             self._preloads[imports] = self._preloads.pop(imports)
         if self._in_script:
@@ -268,8 +265,7 @@ class WorkerSpawner:
         return preload.fork_server
 
     def _refresh(self, preload: _Preload) -> None:
-        """Promote a preloading server that has become ready, and retire dead or outdated
-        servers."""
+        """Promote a preloading server that is ready, and retire dead or outdated servers."""
         loading = preload.loading
         fork_server = preload.fork_server
         if loading is not None and loading.status is not None:
@@ -335,8 +331,7 @@ class WorkerSpawner:
         return server
 
     def _free_memory(self) -> None:
-        """Evict the least recently used preloading servers if there are too many or they are too
-        large.
+        """Evict preloading servers in LRU order while they exceed the count or memory limit.
 
         Call with the lock held.
         """
