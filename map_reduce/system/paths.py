@@ -116,7 +116,13 @@ def _compose(name: str) -> str:
     return unicodedata.normalize("NFC", name)
 
 
-FOLD_NAME: Callable[[str], str] = str.lower if IS_WINDOWS else _compose if IS_MACOS else str
+def _choose_name_folding() -> Callable[[str], str]:
+    if IS_WINDOWS:
+        return str.lower
+    return _compose if IS_MACOS else str
+
+
+FOLD_NAME = _choose_name_folding()
 """Normalizes a file name for matching against a glob pattern.
 
 Windows ignores case. On macOS, programs can write an "ä" as either one code point or two.
