@@ -139,7 +139,7 @@ def _stamp_if_on_path(module: str) -> FileStamp | None:
     after their own.
     """
     path = os.path.abspath(find_paths(module)[0])
-    file = os.path.join(path, "client/__init__.py") if os.path.isdir(path) else path
+    file = os.path.join(path, "__init__.py") if os.path.isdir(path) else path
     # A namespace package has no __init__.py, so use any of its files.
     if not os.path.isfile(file):
         files = (os.path.join(at, name) for at, _, names in os.walk(path) for name in names)
