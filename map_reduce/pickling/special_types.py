@@ -293,11 +293,10 @@ def _reduce_with_attributes(value: Any) -> Any:
     attributes = vars(value)
     if not attributes or type(reduced) is str:
         return reduced
-    make, arguments, *rest = reduced
-    state = rest[0] if rest else None
+    make, arguments, state, items, entries = (*reduced, None, None, None)[:5]
     if type(state) is dict:
         return reduced
-    return make, arguments, (state, attributes), None, None, rebuild.fill_with_attributes
+    return make, arguments, (state, attributes), items, entries, rebuild.fill_with_attributes
 
 
 def _reduce_singleton(value: Any) -> Any:
