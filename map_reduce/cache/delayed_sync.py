@@ -1,7 +1,7 @@
-"""Brings new entries to the disk in the background, so that no task waits for that.
+"""Syncs new cache entries to disk in the background, so that tasks do not have to wait.
 
-Until then, a loss of power can leave an entry incomplete, which its checksum shows. What is still
-waiting when the process ends is left to the operating system.
+Until an entry is synced, a power failure can leave it incomplete, which its checksum detects.
+Entries that are still pending when the process exits are left to the operating system.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DELAY_S = 1.0
 
 
 class DelayedSync:
-    """Synchronises files and folders in rounds. Safe to use from many threads."""
+    """Syncs files and folders to disk in periodic batches. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -26,7 +26,7 @@ class DelayedSync:
         self._has_timer = False
 
     def add(self, *paths: Path) -> None:
-        """Have these synchronised in the next round."""
+        """Schedule the paths to be synced with the next batch."""
         with self._lock:
             self._waiting.update(dict.fromkeys(paths))
             self._start_timer()
@@ -39,7 +39,8 @@ class DelayedSync:
             try:
                 timer.start()
                 self._has_timer = True
-            except RuntimeError as error:  # the next entry tries again
+            except RuntimeError as error:
+                # The next call of add() tries again.
                 log.info("no thread can be started to synchronise the cache: %s", error)
 
     def _sync(self) -> None:
@@ -49,7 +50,8 @@ class DelayedSync:
         for path in paths:
             try:
                 sync_path(path)
-            except OSError as error:  # such as an entry that was evicted meanwhile
+            except OSError as error:
+                # For example, the entry has been evicted in the meantime.
                 log.debug("%s was not synchronised: %s", path, error)
         with self._lock:
             self._has_timer = False

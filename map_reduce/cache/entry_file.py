@@ -1,8 +1,8 @@
 """Writes and reads the file of one entry in the cache folder.
 
-    checksum (16 bytes) │ label of its job (112 bytes) │ the entry's bytes
+    checksum (16 bytes) │ job label (112 bytes) │ the entry's contents
 
-The checksum also covers the key and the name, so a file in the wrong place counts as damaged.
+The checksum also covers the entry's key and name, so a misplaced file counts as damaged.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ HEADER_BYTES = DIGEST_BYTES + LABEL_BYTES_MAX
 
 
 def write_entry(key: str, name: str, label: str, source: BinaryIO, file: BinaryIO) -> None:
-    """Write the bytes of ``source`` to an empty file."""
+    """Write a header and the contents of ``source`` to the empty file ``file``."""
     padded = short_label(label).encode().ljust(LABEL_BYTES_MAX, b"\0")
     file.write(bytes(DIGEST_BYTES) + padded)
     checksum = _copy(key, name, padded, source, file)
@@ -26,14 +26,14 @@ def write_entry(key: str, name: str, label: str, source: BinaryIO, file: BinaryI
 
 
 def read_entry(key: str, name: str, file: BinaryIO, target: BinaryIO) -> bool:
-    """Copy the entry's bytes to ``target``, and return whether they are intact."""
+    """Copy a cache entry's contents to ``target``, and return whether the checksum matches."""
     checksum = file.read(DIGEST_BYTES)
     padded = file.read(LABEL_BYTES_MAX)
     return _copy(key, name, padded, file, target) == checksum
 
 
 def read_label(file: BinaryIO) -> str:
-    """Return the label of the entry's job, which is not checked."""
+    """Return the job label from an entry's header, without verifying the checksum."""
     return file.read(HEADER_BYTES)[DIGEST_BYTES:].rstrip(b"\0").decode(errors="replace")
 
 

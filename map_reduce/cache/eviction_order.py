@@ -1,8 +1,8 @@
-"""Decides in which order a full cache loses its entries, for folders and rings alike.
+"""Defines the order in which a full cache evicts entries, both in a folder and in a ring.
 
-The least recently used entries go first, with two exceptions. Answers that a run is using stay
-longer than other entries, because they were paid for. And the notes that lead a run to its answers
-stay longest, as long as they take little room.
+The least recently used entries are evicted first, with two exceptions. Call results that a run is
+using are kept longer than other entries, because the calls can cost money. Notes, the small entries
+that help a run to find its call results, are kept longest, as long as they use little space.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Generic, NamedTuple, TypeVar
 from map_reduce.messages.entry_names import EntryKind
 
 IN_USE_S = 600.0
-"""Answers count as being in use for this long after the last one was stored or looked up."""
+"""Time for which a key's call results count as in use after the last write or lookup."""
 
 NOTES_SHARE_MAX = 0.1
 
@@ -28,7 +28,7 @@ class _Usage(NamedTuple):
 
 
 class EvictionOrder(Generic[Target]):
-    """Collects the units that a store can delete, and sorts them."""
+    """Collects the units that a cache store can delete, and sorts them into eviction order."""
 
     def __init__(self) -> None:
         self._units: list[tuple[_Usage, Target]] = []
@@ -36,12 +36,15 @@ class EvictionOrder(Generic[Target]):
     def add(
         self, target: Target, kind: EntryKind, used_at_s: float, size_bytes: int, age: int = 0
     ) -> None:
-        """Add a unit. Each file of answers is one, with the time at which its key was last used,
-        and with its ``answer_age``."""
+        """Add a unit of eviction.
+
+        Each file of call results is a separate unit. For such a file, pass the time at which its
+        key was last used, and its ``answer_age``.
+        """
         self._units.append((_Usage(kind, used_at_s, age, size_bytes), target))
 
     def sort(self, now_s: float, used_bytes: int) -> Iterable[tuple[Target, EntryKind, int]]:
-        """Return the units with their kinds and sizes, beginning with the first to be deleted."""
+        """Return ``(target, kind, size)`` for each unit, starting with the first to evict."""
         has_answers = any(usage.kind == "answers" for usage, _ in self._units)
         notes_room = NOTES_SHARE_MAX * used_bytes if has_answers else 0.0
         others = []

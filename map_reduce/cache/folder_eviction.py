@@ -1,11 +1,11 @@
-"""Keeps the cache folder within its limit, by evicting entries (``eviction_order.py``).
+"""Keeps the cache folder within its size limit by evicting entries (``eviction_order.py``).
 
-Nothing is evicted for a disk that is nearly full, since any entry can have been paid for. New
-entries are refused instead.
+A nearly full disk does not cause eviction, since any entry might hold the results of paid calls.
+New entries are rejected instead.
 
-Processes share an estimate of the folder's size without a lock, so a stopped process cannot block
-others: the file ``usage`` has one byte for each 4 KiB, and each new entry appends to it. The folder
-is measured only if the estimate reaches the limit, or has not been corrected for a day.
+Processes share an estimate of the folder's size without locking, so a stopped process cannot block
+the others. The file ``usage`` has one byte for every 4 KiB, and each new entry appends to it. The
+folder is measured only if the estimate reaches the limit, or has not been corrected for a day.
 """
 
 from __future__ import annotations
@@ -26,22 +26,27 @@ from map_reduce.messages.entry_names import EntryKind, answer_age, entry_kind
 from map_reduce.system.files import allocated_bytes, discard_file, lock_file, open_descriptor
 
 UNIT_BYTES = 4096
-"""The bytes that one byte of the estimate stands for."""
+"""Disk space that one byte of the ``usage`` file represents."""
 
 FREE_BYTES_MIN = 1 << 30
-"""The cache stores nothing in this last part of its disk, or in the last tenth of a small one."""
+"""Disk space that the cache leaves free. On a small disk, it leaves a tenth instead."""
 
 MEASURE_INTERVAL_S = 86400.0
-"""A loss of power, files deleted by hand, or hosts that append at the same moment can make the
-estimate wrong."""
+"""Maximum time between two measurements of the cache folder's size.
+
+The estimate can drift after a power failure, if files are deleted manually, or if several hosts
+append to it concurrently.
+"""
 
 GONE_ERRORS = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
-"""NFS reports ESTALE if another host has deleted a file."""
+"""Error numbers that indicate a deleted file. NFS reports ESTALE if another host deleted it."""
 
 
 class StoredKey(NamedTuple):
-    """The folder of a key: when it was last used, and the disk space of each of its files. The
-    first file also counts for the folder itself."""
+    """A cache key's folder, with its time of last use and the disk usage of each file.
+
+    The disk usage of the folder itself is attributed to the first file.
+    """
 
     used_at_s: float
     path: str
@@ -50,7 +55,7 @@ class StoredKey(NamedTuple):
 
 @contextmanager
 def unless_gone() -> Iterator[None]:
-    """Leave the block if its file or folder is gone."""
+    """Suppress the errors that indicate a deleted file or folder."""
     try:
         yield
     except OSError as error:
@@ -59,7 +64,7 @@ def unless_gone() -> Iterator[None]:
 
 
 def stored_keys(keys: Path) -> Iterator[StoredKey]:
-    """Yield the folders of all keys, except those that are deleted meanwhile."""
+    """Yield the folder of each cache key, skipping folders that are deleted during the scan."""
     for key in os.listdir(keys):
         path = os.path.join(keys, key)
         with unless_gone():
@@ -74,7 +79,7 @@ def stored_keys(keys: Path) -> Iterator[StoredKey]:
 
 
 def _disk_bytes(status: os.stat_result) -> int:
-    # Some file systems report the blocks of a new file late.
+    # Some file systems report the allocated blocks of a new file with a delay.
     return max(allocated_bytes(status), _units(status.st_size) * UNIT_BYTES)
 
 
@@ -83,27 +88,31 @@ def _units(size_bytes: int) -> int:
 
 
 class FolderSpace:
-    """Makes room for new entries. Safe to use from many threads and processes.
+    """Tracks the cache folder's size, and evicts entries to free space for new ones.
+
+    It is safe to use from multiple threads and processes.
 
     Args:
-        folder: where the estimate is kept.
-        keys: the folder with the folders of all keys.
-        measure: returns the space of a folder's disk.
+        folder: the folder in which the size estimate is stored.
+        keys: the parent folder of all key folders.
+        measure: a function that returns the total and free space of a folder's disk.
     """
 
     def __init__(
         self, folder: Path, keys: Path, limit_bytes: int, measure: Callable[[Path], DiskSpace]
     ) -> None:
         self._usage = folder / "usage"
-        self._measured = folder / "measured"  # locked during an eviction, and touched after it
-        self._evictions = folder / "answer-evictions"  # has one byte for each file
+        # This file is locked during an eviction, and touched afterwards.
+        self._measured = folder / "measured"
+        # This file grows by one byte for each evicted file of call results.
+        self._evictions = folder / "answer-evictions"
         self._keys = keys
         self._limit_bytes = limit_bytes
         self._measure = measure
         self._lock = threading.Lock()
 
     def reserve(self, size_bytes: int, is_new_key: bool) -> None:
-        """Make room for a file, and count it. Raises OSError if there is none."""
+        """Reserve space for a file, evicting entries if needed. Raises OSError on failure."""
         units = _units(size_bytes) + is_new_key
         needed = units * UNIT_BYTES
         if needed > self._limit_bytes:
@@ -122,27 +131,31 @@ class FolderSpace:
             usage.write(bytes(units))
 
     def fits_on_disk(self, size_bytes: int = 2 * UNIT_BYTES) -> bool:
-        """Whether the disk has room, by default for a new key's smallest entry. Raises OSError."""
+        """Return whether the disk has enough free space for ``size_bytes`` more. Raises OSError.
+
+        The default is the size of the smallest entry under a new key.
+        """
         disk = self._measure(self._keys)
         kept_bytes = min(FREE_BYTES_MIN, KEEP_SHARE_MAX * disk.total_bytes)
         return disk.free_bytes - size_bytes >= kept_bytes
 
     def note_merge(self, part_sizes: Iterable[int], size_bytes: int) -> None:
-        """Correct the estimate after files were replaced by one. Raises OSError."""
+        """Update the size estimate after several files were merged into one. Raises OSError."""
         change = _units(size_bytes) - sum(map(_units, part_sizes))
         with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
             os.truncate(self._usage, max(0, os.fstat(usage.fileno()).st_size + change))
 
     def count_answer_evictions(self) -> int:
-        """Return how often answers were evicted since the cache was last cleared."""
+        """Return the number of call result files evicted since the cache was last cleared."""
         try:
-            with open(self._evictions, "rb") as file:  # NFS checks the size when a file is opened
+            # Open the file, because that makes NFS refresh its size.
+            with open(self._evictions, "rb") as file:
                 return os.fstat(file.fileno()).st_size
         except OSError:
             return 0
 
     def correct(self) -> None:
-        """Measure the folder, after entries were deleted. Raises OSError."""
+        """Recompute the size estimate after entries were deleted. Raises OSError."""
         with self._lock, open(self._usage, "ab", opener=open_descriptor) as usage:
             self._evict(usage.fileno(), None)
 
@@ -153,15 +166,19 @@ class FolderSpace:
             return True
 
     def _evict(self, usage: int, target_bytes: int | None) -> bool:
-        """Delete entries until the rest fits, and correct the estimate. Returns False if another
-        process is doing so."""
+        """Evict entries until the folder fits in ``target_bytes``, and correct the size estimate.
+
+        Return False if another process is already evicting.
+        """
         with open(self._measured, "ab", opener=open_descriptor) as lock:
             try:
                 lock_file(lock.fileno())
             except BlockingIOError:
                 return False
             except OSError:
-                pass  # the file system has no locks; two evictions choose about the same keys
+                # The file system does not support locks. That is acceptable, because concurrent
+                # evictions choose nearly the same keys.
+                pass
             units_before = os.fstat(usage).st_size
             keys = sorted(stored_keys(self._keys))
             used = sum(sum(key.files.values()) for key in keys)
@@ -173,7 +190,7 @@ class FolderSpace:
         return True
 
     def _delete(self, keys: Iterable[StoredKey], wanted_bytes: int, used_bytes: int) -> int:
-        """Delete at least ``wanted_bytes``, and return the number of bytes freed."""
+        """Evict at least ``wanted_bytes`` of entries, and return the number of bytes freed."""
         freed_bytes = 0
         for (key, name), kind, size_bytes in _list_units(keys).sort(time.time(), used_bytes):
             if freed_bytes >= wanted_bytes:
@@ -187,24 +204,31 @@ class FolderSpace:
 
 
 def _list_units(keys: Iterable[StoredKey]) -> EvictionOrder[tuple[StoredKey, str]]:
-    """Answers are evicted file by file. Other entries go together with their whole key."""
+    """Return the units of eviction: each file of call results, and all other keys as a whole."""
     order = EvictionOrder[tuple[StoredKey, str]]()
     for key in keys:
         kinds = {name: entry_kind(name) for name in key.files}
         if answers := [name for name, kind in kinds.items() if kind == "answers"]:
             for name in answers:
                 order.add((key, name), "answers", key.used_at_s, key.files[name], answer_age(name))
-        elif kinds:  # an empty folder is about to get its first entry
+        elif kinds:
+            # Empty folders are skipped, because they are about to receive their first entry.
             kind: EntryKind = "note" if {*kinds.values()} == {"note"} else "other"
             order.add((key, ""), kind, key.used_at_s, sum(key.files.values()))
     return order
 
 
 def _delete_entries(key: StoredKey, names: Iterable[str]) -> None:
-    """Delete only these: another run can have added answers since the folder was listed."""
-    with suppress(OSError):  # others can be at work in the folder
+    """Delete the named entries of a key, and the key's folder if it is then empty.
+
+    The folder is not deleted outright, because another run might have added call results since it
+    was listed.
+    """
+    # Other processes can modify the folder concurrently.
+    with suppress(OSError):
         status = os.stat(key.path)
         for name in names:
             discard_file(os.path.join(key.path, name))
-        os.utime(key.path, ns=(status.st_atime_ns, status.st_mtime_ns))  # this was not a use
-        os.rmdir(key.path)  # if it is empty
+        # Restore the folder's timestamps, because an eviction does not count as a use.
+        os.utime(key.path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        os.rmdir(key.path)

@@ -1,9 +1,9 @@
-"""Keeps the cache in a folder of one user, which hosts can share (``docs/internals/cache.md``).
+"""Stores the cache in a per-user folder, which hosts can share (``docs/internals/cache.md``).
 
-    entries-1/keys/KEY/NAME   an entry; the time of the folder KEY is that of its last use
+    entries-1/keys/KEY/NAME   an entry; the mtime of the folder KEY is the time of its last use
     entries-1/new/            entries that are being written
 
-The number is the version of this format.
+The number in ``entries-1`` is the version of this format.
 """
 
 from __future__ import annotations
@@ -64,20 +64,25 @@ T = TypeVar("T")
 
 FORMAT_VERSION = 1
 MEMO_FOLDER, MEMO_FILES = "files", "memo.sqlite*"
-"""Where clients remember the digests of input files. ``MR_CACHE_FOLDER`` can name a folder with
-other things in it, so nothing else is deleted there."""
+"""The subfolder and the files in which clients cache the digests of input files.
+
+``MR_CACHE_FOLDER`` can point to a folder with unrelated contents, so clearing the cache deletes
+nothing else from this subfolder.
+"""
 
 LEFTOVER_S = 3600.0
-"""A new file that nobody has written to for this long has lost its writer. A lock could not tell
-that, since some network file systems keep locks within one host."""
+"""Time since its last write after which an unfinished entry counts as abandoned.
+
+A lock could not detect this, because on some network file systems locks are local to one host.
+"""
 
 
 class FolderStore:
-    """A ``CacheStore`` in a folder, which is made when the first entry is stored.
+    """A ``CacheStore`` in a folder, which is created when the first entry is stored.
 
     Args:
-        limit_mb: MiB of disk space that the entries can take.
-        measure: returns the space of a folder's disk.
+        limit_mb: the maximum disk space for entries, in MiB.
+        measure: a function that returns the total and free space of a folder's disk.
     """
 
     def __init__(
@@ -89,21 +94,24 @@ class FolderStore:
         self._limit_bytes = limit_mb << 20
         self._space = FolderSpace(self._folder, self._keys, self._limit_bytes, measure)
         self._sync = DelayedSync()
-        self._warned = threading.Lock()  # taken by the first warning, and never released
+        # The first warning acquires this lock and never releases it, so only one is logged.
+        self._warned = threading.Lock()
         self._has_swept = False
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
         found = {}
         try:
             for folder in (self._root, self._folder, self._keys):
-                os.scandir(folder).close()  # NFS then forgets which names were missing in it
+                # Opening a folder makes NFS discard its cached lookups of missing names.
+                os.scandir(folder).close()
             self._check_private()
             for key in filter(is_key, keys):
                 with unless_gone():
                     if entries := self._entries_of(key):
                         found[key] = entries
         except FileNotFoundError:
-            return {}  # nothing has been stored yet
+            # Nothing has been stored yet.
+            return {}
         except OSError as error:
             self._warn("read", error)
         return found
@@ -111,20 +119,24 @@ class FolderStore:
     def _entries_of(self, key: str, listings_left: int = 8) -> list[CacheEntry]:
         folder = os.path.join(self._keys, key)
         names = sorted(filter(is_entry_name, os.listdir(folder)))
-        with suppress(OSError):  # a read-only cache still serves
-            os.utime(folder, (time.time(),) * 2)  # finer than the file system's own clock
+        # Record the use of the key. A read-only cache is still usable, so errors are ignored.
+        with suppress(OSError):
+            # An explicit time is more precise than the file system's own clock.
+            os.utime(folder, (time.time(),) * 2)
         sizes = {}
         for name in names:
             with unless_gone():
                 sizes[name] = os.stat(os.path.join(folder, name)).st_size - HEADER_BYTES
         if len(sizes) < len(names) and listings_left:
-            return self._entries_of(key, listings_left - 1)  # a merged file has replaced some
+            # A merged file has replaced some of the listed entries, so list the folder again.
+            return self._entries_of(key, listings_left - 1)
         return [CacheEntry(key, name, size) for name, size in sizes.items() if size >= 0]
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            with open(path, "wb") as target:  # a copy gets the group and mode that workers need
+            # A fresh copy gets the group and the mode that workers need.
+            with open(path, "wb") as target:
                 if self._copy(entry, target):
                     return path
         except OSError as error:
@@ -142,13 +154,15 @@ class FolderStore:
             return None
 
     def _copy(self, entry: CacheEntry, target: BinaryIO) -> bool:
-        """Copy an entry's bytes, and return whether they are intact. Raises OSError."""
+        """Copy an entry to ``target``, and return whether it is intact. Raises OSError."""
         self._check_private()
         stored = self._path_of(entry)
-        with open(stored, "rb", opener=DELETABLE) as file:  # it outlasts its eviction
+        # The open file remains readable even if the entry is evicted.
+        with open(stored, "rb", opener=DELETABLE) as file:
             if read_entry(entry.key, entry.name, file, target):
                 return True
             log.info("the cache entry %s is damaged; deleting it", stored)
+            # Do not delete a new entry that has replaced the damaged one in the meantime.
             if os.path.samestat(os.fstat(file.fileno()), os.stat(stored)):
                 discard_file(stored)
         return False
@@ -195,7 +209,8 @@ class FolderStore:
             if not (is_key(key) and is_entry_name(name)):
                 raise ValueError(f"{key!r} and {name!r} are not the key and name of an entry")
             self._store(key, name, path, owner.label)
-        except FileNotFoundError as error:  # the cache was cleared, or the job's files are gone
+        except FileNotFoundError as error:
+            # The cache was cleared, or the job's files have been deleted.
             log.info("an entry was not stored in the cache: %s", error)
             return False
         except OSError as error:
@@ -217,7 +232,10 @@ class FolderStore:
 
     @contextmanager
     def _writing(self, key: str, name: str, path: Path, label: str) -> Iterator[Path]:
-        """Write and close a new entry, so that other hosts see its bytes. The block renames it."""
+        """Write an entry to a temporary file, and yield its path for the caller to rename.
+
+        The file is closed first, so that other hosts see its contents.
+        """
         new = self._new / os.urandom(12).hex()
         try:
             with open(path, "rb") as source, open(new, "xb", opener=open_descriptor) as file:
@@ -230,7 +248,8 @@ class FolderStore:
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
         try:
             self._replace(parts, name, path)
-        except OSError as error:  # such as a read-only cache, or a merge in another process
+        except OSError as error:
+            # For example, the cache is read-only, or another process has merged the same files.
             log.info("entries of the cache were not merged: %s", error)
             return False
         finally:
@@ -247,7 +266,8 @@ class FolderStore:
             label = read_label(file)
         with self._writing(key, name, path, label) as new:
             sync_path(new)
-            sizes = [os.stat(part).st_size for part in paths]  # raises if a part is gone
+            # This raises an error if one of the input files has been deleted.
+            sizes = [os.stat(part).st_size for part in paths]
             replace_equal_file(new, target)
         sync_path(target.parent)
         for part in paths:
@@ -263,11 +283,12 @@ class FolderStore:
     def list_full_disks(self) -> list[str]:
         try:
             return [] if self._space.fits_on_disk() else [str(self._root)]
-        except OSError:  # `put` makes a missing folder, and reports any other problem
+        except OSError:
+            # put() creates a missing folder, and reports any other problem.
             return []
 
     def _prepare(self) -> None:
-        """Make the folders, also after the cache was cleared."""
+        """Create the cache's folders if they are missing, for example after it was cleared."""
         if not (self._new.is_dir() and self._keys.is_dir()):
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             _check_private(self._root)
@@ -280,7 +301,7 @@ class FolderStore:
             self._delete_leftovers()
 
     def _delete_leftovers(self) -> None:
-        """Delete the unfinished entries of processes that were killed."""
+        """Delete the unfinished entries that killed processes have left behind."""
         for path in self._new.iterdir():
             with suppress(OSError):
                 if time.time() - path.stat().st_mtime > LEFTOVER_S:
@@ -301,15 +322,18 @@ class FolderStore:
             )
 
     def listing(self) -> CacheListing:
-        """Return what the cache holds. Raises ConfigError if its folder cannot be read."""
+        """Return the cache's usage by job. Raises ConfigError if the folder cannot be read."""
         jobs: list[JobUsage] = []
         with self._reporting("read"):
             jobs += (usage for _, _, usage in self._labelled_entries())
         return CacheListing(sum_by_label(jobs), self._limit_bytes, str(self._root))
 
     def clear(self, label: str | None = None) -> None:
-        """Delete the entries of the jobs with this label, or everything, also in other formats.
-        Raises ConfigError if that fails."""
+        """Delete the entries of the jobs with this label, or all entries of all format versions.
+
+        Raises:
+            ConfigError: the entries cannot be deleted.
+        """
         with self._reporting("clear"):
             if label is None:
                 _check_private(self._root)
@@ -317,13 +341,15 @@ class FolderStore:
                     _delete_folder(folder)
                 for path in [*(self._root / MEMO_FOLDER).glob(MEMO_FILES)]:
                     delete_file(path)
-                with suppress(OSError):  # it has other files
+                # The folder is kept if it contains other files.
+                with suppress(OSError):
                     (self._root / MEMO_FOLDER).rmdir()
                 return
             for key, name, usage in self._labelled_entries():
                 if usage.label == short_label(label):
                     delete_file(Path(key.path, name))
-                    with suppress(OSError):  # it has other entries
+                    # The folder is kept if it contains other entries.
+                    with suppress(OSError):
                         os.rmdir(key.path)
             self._space.correct()
 
@@ -340,7 +366,8 @@ class FolderStore:
     @contextmanager
     def _reporting(self, verb: str) -> Iterator[None]:
         try:
-            with suppress(FileNotFoundError):  # nothing has been stored yet
+            # The folder is missing if nothing has been stored yet.
+            with suppress(FileNotFoundError):
                 yield
         except OSError as error:
             raise ConfigError(
@@ -349,7 +376,10 @@ class FolderStore:
 
 
 def _check_private(folder: Path) -> None:
-    """Raise OSError if others could put entries there: reading an entry can run code."""
+    """Raise OSError if other users could write entries to the folder.
+
+    Reading a cache entry can execute code.
+    """
     status = folder.stat()
     if status.st_uid != user_id():
         raise OSError(errno.EPERM, f"{folder} belongs to another user")
@@ -359,13 +389,19 @@ def _check_private(folder: Path) -> None:
 
 
 def _delete_folder(folder: Path) -> None:
-    """Delete a folder in which jobs can be at work. Once it is renamed, they make a new one."""
+    """Delete a folder that running jobs might be using.
+
+    The folder is renamed first, after which those jobs create a new one.
+    """
     with suppress(FileNotFoundError):
         doomed = folder.with_name(f".{folder.name}.deleted")
-        shutil.rmtree(doomed, ignore_errors=True)  # what an interrupted command has left
+        # Remove the leftovers of an interrupted command.
+        shutil.rmtree(doomed, ignore_errors=True)
         try:
             folder.rename(doomed)
-        except PermissionError:  # Windows renames no folder with an open file
+        except PermissionError:
+            # Windows cannot rename a folder that contains an open file.
             doomed = folder
         remove_tree(long_folder(doomed))
-        shutil.rmtree(doomed)  # it tells why something has stayed
+        # If anything remains, this call raises an error that says why.
+        shutil.rmtree(doomed)

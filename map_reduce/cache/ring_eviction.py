@@ -1,4 +1,4 @@
-"""Lists what a node of a ring can evict: whole groups, and the entries of groups with answers."""
+"""Lists the units that a node can evict from the ring's cache: groups and single entries."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ def list_units(
     elsewhere: Iterable[CacheGroup],
     now_s: float,
 ) -> EvictionOrder[str]:
-    """Return the ids of groups and the names of blocks.
+    """Return the units of eviction, each identified by a group id or a block name.
+
+    Groups that contain call results are evicted entry by entry, and all others as a whole.
 
     Args:
-        groups, entries: what this node holds.
-        elsewhere: the parts of groups that other nodes hold.
+        groups, entries: the groups and entries that this node stores.
+        elsewhere: the parts of groups that other nodes store.
     """
     used_at_s: defaultdict[str, float] = defaultdict(float)
     with_answers = set()
@@ -41,11 +43,12 @@ def list_units(
             with_answers.add(id)
             age = answer_age(entry.name)
             order.add(ref.name, kind, key_used_at_s[entry.key], ref.size_bytes, age)
-        elif id in with_answers:  # earlier releases have mixed the kinds in one group
+        elif id in with_answers:
+            # Earlier releases mixed different kinds of entries in one group.
             order.add(ref.name, kind, used_at_s[id], ref.size_bytes)
     for group in groups:
         if group.id not in with_answers:
             kind = "note" if kinds[group.id] == {"note"} else "other"
-            # A group without a time has just been begun, and has only its label.
+            # A group without a time of last use has just been created, and contains only its label.
             order.add(group.id, kind, used_at_s[group.id] or now_s, group.size_bytes)
     return order

@@ -1,4 +1,4 @@
-"""Lists the blocks of the cache that one node of a ring holds, by key and by group."""
+"""Indexes the cache blocks that one node of a ring stores, by key and by group."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ class _Group:
 
 
 class CacheIndex:
-    """Follows a node's block store. Safe to use from many threads.
+    """An index of the cache blocks in a node's block store. Thread-safe.
 
     Args:
-        used_at_s: when each group was last used, as far as the node knew before its start.
+        used_at_s: the time of each group's last use, as saved before the node restarted.
     """
 
     def __init__(self, store: BlockStore, used_at_s: Mapping[str, float]) -> None:
@@ -52,15 +52,18 @@ class CacheIndex:
         self._groups: dict[str, _Group] = {}
         self._size_bytes = 0
         self.uses = 0
-        """How often entries were found."""
+        """Number of lookups that found at least one entry."""
 
     def changed(self, name: str) -> None:
-        """Note that a block was added or removed. Returns at once, and does not use the store."""
+        """Record that a block was added or removed.
+
+        This method returns immediately, and does not access the store.
+        """
         if names.is_cache_block(name):
             self._changed.append(name)
 
     def find(self, message: FindCached, now_s: float) -> CachedBlocks:
-        """Return the latest block of each entry of some keys, and note that they are used."""
+        """Return the latest block of each entry under the requested keys, and record their use."""
         with self._current():
             latest = (ref for key in message.keys for ref in self._latest(key))
             refs = tuple(islice(latest, message.skip, message.skip + CACHE_ROWS_MAX + 1))
@@ -70,7 +73,7 @@ class CacheIndex:
         return CachedBlocks(refs[:CACHE_ROWS_MAX], more=len(refs) > CACHE_ROWS_MAX)
 
     def groups(self) -> list[CacheGroup]:
-        """Return this node's parts of all groups."""
+        """Return a summary of this node's part of each group."""
         with self._current():
             return [
                 CacheGroup(
@@ -85,13 +88,13 @@ class CacheIndex:
             ]
 
     def entries(self) -> list[tuple[BlockRef, names.CacheEntryName]]:
-        """Return the blocks of all entries that this node holds."""
+        """Return the block and the parsed name of each entry that this node stores."""
         with self._current():
             blocks = (pair for of_key in self._keys.values() for pair in of_key.items())
             return [(self._refs[block], entry) for block, entry in blocks]
 
     def size_bytes(self) -> int:
-        """Return the disk space that the blocks need."""
+        """Return the disk space that the cache blocks occupy on this node."""
         with self._current():
             return self._size_bytes
 
@@ -149,5 +152,6 @@ class CacheIndex:
     def _read_label(self, name: str) -> str:
         try:
             return self._store.read(name, 0, LABEL_BYTES_MAX)[0].decode(errors="replace")
-        except (BlockMissingError, OSError):  # other nodes have copies
+        except (BlockMissingError, OSError):
+            # Other nodes have copies of the label.
             return ""

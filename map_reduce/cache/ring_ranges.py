@@ -1,4 +1,4 @@
-"""Reads many ranges of the cache's blocks from a ring, with one request to each node at a time."""
+"""Reads byte ranges of cache blocks from a ring in bulk, with one request per node at a time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from map_reduce.messages import CACHE_ROWS_MAX, PIECE_BYTES_MAX, CachedRanges, R
 from map_reduce.messages.identifiers import Member, identifier_of
 
 NAMES_MAX = 512
-"""The most blocks in one request."""
+"""Maximum number of blocks per request."""
 
 BlockRanges = Mapping[str, Sequence[tuple[int, int]]]
 
@@ -19,7 +19,11 @@ BlockRanges = Mapping[str, Sequence[tuple[int, int]]]
 def read_block_ranges(
     requests: CacheRequests, locate: Locate, ranges: BlockRanges
 ) -> dict[str, list[bytes]]:
-    """Return the ranges of each block that some node holds. Raises ClusterError."""
+    """Read the given ranges of each block, omitting blocks that no node can provide.
+
+    Raises:
+        ClusterError: the blocks cannot be located.
+    """
     results: dict[str, list[bytes]] = {}
     holders = {name: requests.sort_by_cost(locate(identifier_of(name))) for name in ranges}
     while holders:
@@ -57,7 +61,8 @@ def _read_from(
 
 
 def _make_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
-    """Yield requests that each fit into a message. A long range is read in pieces."""
+    """Yield read requests that stay within the message limits. Long ranges are split into
+    chunks."""
     places: dict[str, int] = {}
     rows: list[tuple[int, int, int]] = []
     size_bytes = 0

@@ -1,4 +1,4 @@
-"""Asks all members of a ring about their parts of the cache, at the same time."""
+"""Sends cache requests to all members of a ring concurrently."""
 
 from __future__ import annotations
 
@@ -29,15 +29,17 @@ from map_reduce.messages.identifiers import Member
 Page = TypeVar("Page", CachedBlocks, CacheGroups)
 
 ANSWER_S_MAX = 4.0
-"""Shorter than a closing node waits for a thread."""
+"""Timeout for cache requests. It is shorter than the time a closing node waits for a thread."""
 
 
 class CacheRequests:
-    """Sends the requests about the cache. A member that does not answer is not asked again in the
-    same call: others have copies of its blocks. Safe to use from many threads.
+    """Sends cache requests to the members of a ring. Thread-safe.
+
+    A member that does not respond is skipped for the rest of the call, because other members have
+    copies of its blocks.
 
     Args:
-        members: returns the members of the ring. All methods raise its ClusterError.
+        members: a function that returns the ring's members. All methods propagate its ClusterError.
     """
 
     def __init__(self, peers: Peers, members: Callable[[], Sequence[Member]]) -> None:
@@ -46,7 +48,7 @@ class CacheRequests:
         self._parallel = ParallelRequester(peers, "map-reduce-cache-ask", threads_max=32)
 
     def find(self, keys: Sequence[str]) -> Iterator[BlockRef]:
-        """Yield the blocks of these keys' entries, once for each copy."""
+        """Yield the blocks of the entries under the given keys, once per copy."""
         members = list(self._members())
         for start in range(0, len(keys), CACHE_KEYS_MAX):
             request = partial(FindCached, tuple(keys[start : start + CACHE_KEYS_MAX]))
@@ -55,41 +57,46 @@ class CacheRequests:
             yield from (ref for pages in answers.values() for page in pages for ref in page.rows)
 
     def find_journals(self, prefix: str) -> Iterator[BlockRef]:
-        """Yield the journals of calls whose names begin like this, once for each copy."""
+        """Yield the blocks of the call journals whose names start with ``prefix``, once per
+        copy."""
         answers = self._pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
         return (ref for pages in answers.values() for page in pages for ref in page.rows)
 
     def groups(self) -> dict[Member, list[CacheGroups]]:
-        """Return the groups of each member that answers."""
+        """Return the cache groups of each member that responds."""
         return self._pages(self._members(), ListCacheGroups, CacheGroups)
 
     def delete(self, ids: Sequence[str]) -> list[Member]:
-        """Delete groups, and return the members that have not confirmed that. These learn of it
-        when they next compare their blocks with others."""
+        """Delete cache groups, and return the members that did not confirm the deletion.
+
+        Those members learn about the deletion when they next compare their blocks with other
+        members.
+        """
         starts = range(0, len(ids), CACHE_GROUPS_MAX)
         return self._tell_all(
             DeleteCacheGroups(tuple(ids[start : start + CACHE_GROUPS_MAX])) for start in starts
         )
 
     def delete_entries(self, blocks: Sequence[str], answer_evictions: int = 0) -> None:
-        """Delete the blocks of single entries on all members that answer."""
+        """Delete the blocks of individual entries on all members that respond."""
         self._tell_all(
             DeleteCached(tuple(blocks[start : start + CACHE_KEYS_MAX]), answer_evictions)
             for start in range(0, len(blocks), CACHE_KEYS_MAX)
         )
 
     def states(self) -> dict[Member, CacheState]:
-        """Return the state of each member that answers."""
+        """Return the cache state of each member that responds."""
         replies = self.ask(dict.fromkeys(self._members(), GetCacheState()))
         return {member: one for member, one in replies.items() if isinstance(one, CacheState)}
 
     def sort_by_cost(self, members: Sequence[Member]) -> list[Member]:
-        """Return members in the order in which to ask them: this node first, silent ones last."""
+        """Return members in query order: this node first, and unresponsive members last."""
         peers = self._peers
         return sorted(members, key=lambda one: (one != peers.me, peers.is_silent(one.address)))
 
     def _tell_all(self, requests: Iterable[Message]) -> list[Member]:
-        """Send each request to all members, and return those that have not confirmed them all."""
+        """Send each request to all members, and return the members that did not confirm them
+        all."""
         members = answering = list(self._members())
         for request in requests:
             replies = self.ask(dict.fromkeys(answering, request))
@@ -116,7 +123,10 @@ class CacheRequests:
         return pages
 
     def ask(self, requests: Mapping[Member, Message]) -> dict[Member, Message]:
-        """Return the replies, without waiting for members that were silent before."""
+        """Send each member its request, and return the replies.
+
+        This does not wait for members that are known to be unresponsive, unless all of them are.
+        """
         awaited = {member for member in requests if not self._peers.is_silent(member.address)}
         awaited = awaited or {*requests}
         return self._parallel.ask(

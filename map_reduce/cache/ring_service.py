@@ -1,4 +1,4 @@
-"""Answers requests about the cache on a node of a ring, and keeps the node's part within bounds."""
+"""Handles cache requests on a node, and keeps the node's part of the cache within its limit."""
 
 from __future__ import annotations
 
@@ -43,12 +43,13 @@ USES_FILE = "cache-uses.json"
 
 
 class CacheService:
-    """A node's part of the cache of its ring.
+    """Serves and manages one node's part of the ring's cache.
 
     Args:
-        delete: deletes the blocks with a job's or a group's id here, and lets none come back.
-        shortage: returns a text if the node's disk is nearly full.
-        data_folder: where the times of last use are kept over a restart.
+        delete: a function that deletes the local blocks of a job or group, and prevents them from
+            being restored.
+        shortage: a function that returns a message if the node's disk is nearly full.
+        data_folder: the folder in which the times of last use are saved across restarts.
     """
 
     def __init__(
@@ -69,11 +70,12 @@ class CacheService:
         self._uses_file = None if data_folder is None else data_folder / USES_FILE
         self._index = CacheIndex(store, self._load_uses())
         self._saved_uses = 0
-        self._answer_evictions = 0  # the highest count that this node has heard of
+        # This is the highest eviction count that this node has seen.
+        self._answer_evictions = 0
         self.changed = self._index.changed
 
     def answers(self) -> dict[type[Message], Callable[[Any], Message]]:
-        """Return the handler of each request about the cache."""
+        """Return the handler for each type of cache request."""
         return {
             FindCached: lambda message: self._index.find(message, time.time()),
             FindJournals: self._find_journals,
@@ -87,7 +89,7 @@ class CacheService:
         }
 
     def step(self) -> None:
-        """Make room if that is needed. Only one thread calls this."""
+        """Evict entries if needed, and save the times of last use. Only one thread calls this."""
         if self._index.size_bytes() > self._limit_mb << 20:
             self._evict()
         if self._saved_uses != self._index.uses:
@@ -129,7 +131,7 @@ class CacheService:
         return CachedRanges(tuple(parts))
 
     def _evict(self) -> None:
-        """Delete entries in the order of ``eviction_order.py``, on all nodes."""
+        """Evict entries from all nodes, in the order that ``eviction_order.py`` defines."""
         answers = self._requests.groups().values()
         elsewhere = [group for pages in answers for page in pages for group in page.rows]
         counts = [state.answer_evictions for state in self._requests.states().values()]
@@ -158,7 +160,8 @@ class CacheService:
             return {}
         try:
             return json_decoder(dict[str, float]).decode(self._uses_file.read_bytes())
-        except (OSError, *NOT_DECODABLE):  # then groups count as used when they were stored
+        except (OSError, *NOT_DECODABLE):
+            # Without saved times, each group counts as last used when it was stored.
             return {}
 
     def _save_uses(self) -> None:

@@ -1,9 +1,9 @@
-"""Keeps the cache of a ring in its blocks (``docs/internals/cache.md``).
+"""Stores a ring's cache in the blocks of the DHT (``docs/internals/cache.md``).
 
-Entries are stored in *groups*, whose ids take the place of a job's id in the names of blocks. So
-they outlast their job, and a group is deleted like a job. Its id can never be used again then, so
-each writer makes its own groups, and begins another if one is refused. Answers of calls have
-groups of their own, from which they are deleted file by file.
+Entries are stored in *groups*. A group's id replaces the job id in block names, so entries outlive
+their job, and a group is deleted in the same way as a job. The id of a deleted group can never be
+used again, so each writer creates its own groups, and starts a new one if a write is rejected. Call
+results are stored in separate groups, from which they are deleted one file at a time.
 """
 
 from __future__ import annotations
@@ -42,13 +42,15 @@ from map_reduce.system.files import discard_file
 log = logging.getLogger(__name__)
 
 GROUP_BYTES_MAX = 64 << 20
-"""A group is deleted as a whole, so a large job has many."""
+"""Maximum size of a cache group. A group is evicted as a whole, so a large job uses many."""
 
 OPEN_GROUPS_MAX = 256
 
 PAUSE_S = 2.0
-"""After an entry could not be stored, others are dropped for this long. The disks are checked at
-the same interval, so the first entry after a pause checks them."""
+"""Time for which new entries are dropped after an entry could not be stored.
+
+Disks are checked at the same interval, so the first entry after a pause triggers a check.
+"""
 
 
 @dataclass
@@ -58,12 +60,12 @@ class _OpenGroup:
 
 
 class RingStore:
-    """A ``CacheStore`` in the blocks of a ring, for its nodes and its clients.
+    """A ``CacheStore`` in the blocks of a ring, used by both nodes and clients.
 
     Args:
-        reader: reads blocks, from the node's own copy if it has one.
-        writer: stores blocks. It must not retry, because tasks wait for it.
-        place: the ring, for people.
+        reader: the service for reading blocks. It uses the node's own copy if there is one.
+        writer: the service for storing blocks. It must not retry, because tasks wait for it.
+        place: a description of the ring, for messages to the user.
     """
 
     def __init__(
@@ -85,7 +87,7 @@ class RingStore:
         self._place = place
         self._group_bytes_max = group_bytes_max
         self._lock = threading.Lock()
-        self._groups: dict[tuple[str, EntryKind], _OpenGroup] = {}  # by job and kind
+        self._groups: dict[tuple[str, EntryKind], _OpenGroup] = {}  # (job id, kind) -> group
         self._limit_bytes: int | None = None
         self._answer_evictions = 0
         self._paused_until_s = -math.inf
@@ -162,7 +164,8 @@ class RingStore:
         try:
             if len(self._read_blocks({block: [(0, 0)] for block in blocks})) < len(parts):
                 return False
-            # Two processes that merge the same parts store the same block.
+            # Derive the timestamp from the input files, so that two processes that merge the same
+            # files store the same block.
             times_us = (one.stored_at_us for one in map(names.parse_cache_entry, blocks) if one)
             block = names.cache_entry(names.job_of(blocks[0]), key, name, max(times_us))
             self._writer.put_copy(BlockRef(block, path.stat().st_size, digest_of_file(path)), path)
@@ -205,7 +208,8 @@ class RingStore:
             self._check_disks()
             try:
                 self._store(key, name, path, owner)
-            except ClusterError:  # its group can have been deleted
+            except ClusterError:
+                # The group might have been deleted, so retry with a new one.
                 with self._lock:
                     self._groups.pop((owner.job_id, entry_kind(name)), None)
                 self._store(key, name, path, owner)
@@ -227,8 +231,11 @@ class RingStore:
         return True
 
     def _check_disks(self) -> None:
-        """Raise OSError if a disk is nearly full. Nodes still accept blocks then, but jobs need
-        that room, and nothing is evicted for them."""
+        """Raise OSError if any node's disk is nearly full.
+
+        Such a node still accepts blocks, but jobs need the remaining space, and cache entries are
+        not evicted to free it.
+        """
         if (now_s := time.monotonic()) >= self._disks_checked_at_s + PAUSE_S:
             self._disks_checked_at_s = now_s
             if nodes := self.list_full_disks():
@@ -241,7 +248,8 @@ class RingStore:
         self._writer.put_copy(BlockRef(block, size_bytes, digest_of_file(path)), path)
 
     def _group(self, owner: EntryOwner, kind: EntryKind, size_bytes: int) -> str:
-        """Return the id of a group of this job that has room for an entry."""
+        """Return the id of one of the job's groups with space for an entry, creating it if
+        needed."""
         with self._lock:
             group = self._groups.get((owner.job_id, kind))
             if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:
@@ -256,8 +264,10 @@ class RingStore:
         return group.id
 
     def listing(self) -> CacheListing:
-        """Return what the cache holds, without its copies. While copies are being restored, the
-        numbers are too low. Raises ClusterError."""
+        """Return the cache's usage by job, not counting replicas. Raises ClusterError.
+
+        The numbers are too low while lost replicas are being restored.
+        """
         groups, limits_mb = self._survey()
         copies = min(self._replicas, len(limits_mb))
         jobs = [
@@ -268,7 +278,7 @@ class RingStore:
         return CacheListing(jobs, (min(limits_mb) << 20) * len(limits_mb) // copies, self._place)
 
     def clear(self, label: str | None = None) -> None:
-        """Delete the entries of the jobs with this label, or all. Raises ClusterError."""
+        """Delete the entries of the jobs with this label, or all entries. Raises ClusterError."""
         groups, _ = self._survey()
         ids = {id for id, part in groups if label is None or part.label == short_label(label)}
         if silent := self._requests.delete(sorted(ids)):
@@ -278,7 +288,7 @@ class RingStore:
             )
 
     def _survey(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
-        """Return each node's part of each group, and each node's limit."""
+        """Return the usage of each group on each node, and each node's size limit in MiB."""
         answers = self._requests.groups().values()
         if not answers:
             raise Unreachable("no node answers; `map-reduce ring` shows what is wrong")

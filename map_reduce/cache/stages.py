@@ -1,12 +1,13 @@
-"""Keeps the stages of pipelines in the cache.
+"""Stores whole pipeline stages in the cache.
 
-    the stage's key   manifest     its ``StoredStage``, which names an edition
-    the edition       0, 1, 2, …   the splits of its output
-                      sample       the samples of its keys, joined
-                      bad-0, …     the blocks with its bad records
+    cache key         entry name   contents
+    the stage's key   manifest     the ``StoredStage``, which names an edition
+    the edition       0, 1, 2, …   the splits of the stage's output
+                      sample       the concatenated samples of the stage's keys
+                      bad-0, …     the blocks with the stage's bad records
 
-The manifest is stored last. It stays useful without the other entries, because the keys of later
-stages depend on its edition.
+An *edition* is a random name for one run of a stage. The manifest is stored last. It remains useful
+without the other entries, because the keys of later stages depend on its edition.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ SAMPLE = "sample"
 
 
 class StageStore:
-    """Stores and finds stages. As with the cache itself, a failure only costs their reuse.
+    """Stores and looks up cached pipeline stages. A failure only prevents a stage's reuse.
 
     Args:
-        scratch: a folder for files on their way; by default the system's.
-        secrets: values to conceal in what is stored, besides those that this process knows.
+        scratch: a folder for temporary files. The default is the system's temporary folder.
+        secrets: values to conceal in stored data, in addition to this process's known secrets.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class StageStore:
         owner: EntryOwner,
         is_wanted: Callable[[], bool],
     ) -> None:
-        """Store a stage with its parts and samples, unless its files have changed meanwhile."""
+        """Store a stage's output, samples and manifest, unless its input files have changed."""
         if not all(map(is_unchanged, cached.stamps)):
             return
         keeps_output = cached.keeps_output or stored.summary.is_broadcast
@@ -82,7 +83,7 @@ class StageStore:
         return self._store.put(key, name, path, owner)
 
     def find(self, key: str) -> StoredStage | None:
-        """Return the manifest of the stage with this key, if it has one in this format."""
+        """Return the manifest for a stage's key, or None if it is missing or cannot be decoded."""
         entry = self._entries(key).get(MANIFEST)
         if entry is None or (data := self.read(entry)) is None:
             return None
@@ -92,14 +93,16 @@ class StageStore:
             return None
 
     def find_output(self, stored: StoredStage) -> list[CacheEntry] | None:
-        """Return the entries of a stage's splits, and then that of its sample if it has one; None
-        if one is missing."""
+        """Return the entries of a stage's splits, followed by its sample entry if it has one.
+
+        Return None if any entry is missing.
+        """
         names = [*map(str, range(len(stored.counts))), *([SAMPLE] if stored.has_sample else [])]
         entries = self._entries(stored.edition)
         return [entries[name] for name in names] if entries.keys() >= set(names) else None
 
     def find_bad_records(self, stored: StoredStage) -> list[CacheEntry] | None:
-        """Return the entries with what a stage has skipped; None if one is missing."""
+        """Return the entries with a stage's skipped records, or None if any entry is missing."""
         if not stored.tally.skipped:
             return []
         names = _bad_record_names(stored)
@@ -107,8 +110,11 @@ class StageStore:
         return [entries[name] for name in names] if names and entries.keys() >= set(names) else None
 
     def read(self, entry: CacheEntry) -> bytes | None:
-        """Return the bytes of an entry; None if it is gone or damaged, or needs a secret that this
-        process lacks."""
+        """Return an entry's contents, with concealed secrets restored.
+
+        Return None if the entry is missing or damaged, or needs a secret that this process does not
+        have.
+        """
         data = self._store.read(entry)
         try:
             return data and reveal(data)
@@ -125,7 +131,7 @@ def _bad_record_names(stored: StoredStage) -> list[str]:
 
 
 def _write_bad_records(stored: StoredStage, blocks: RingBlocks, path: Path) -> Iterator[str]:
-    """Do for the stage's bad records what :func:`_write_output` does."""
+    """Write each block of a stage's bad records to ``path`` in turn, and yield its entry name."""
     for name, ref in zip(_bad_record_names(stored), stored.tally.bad_blocks, strict=True):
         blocks.fetch(ref, path)
         yield name
@@ -134,7 +140,7 @@ def _write_bad_records(stored: StoredStage, blocks: RingBlocks, path: Path) -> I
 def _write_output(
     parts: Sequence[OutputPart], samples: Sequence[OutputPart], blocks: RingBlocks, path: Path
 ) -> Iterator[str]:
-    """Write one entry after another to the path, and yield its name."""
+    """Write each entry of a stage's output to ``path`` in turn, and yield the entry's name."""
     for number, split in enumerate(parts_to_splits(parts)):
         if split.ref is None:
             path.write_bytes(split.inline)

@@ -1,4 +1,4 @@
-"""Defines the interface of the cache: files, each with a key and a name."""
+"""Defines the interface of a cache store, whose entries are files with a key and a name."""
 
 from __future__ import annotations
 
@@ -12,85 +12,93 @@ from map_reduce.messages.cache import CacheEntry
 LABEL_BYTES_MAX = 112
 
 SHARE_AFTER_EVICTION = 0.9
-"""An eviction goes on down to this part of the limit, so that many entries fit before the next."""
+"""Fraction of the size limit to which eviction shrinks the cache.
+
+The margin lets many new entries fit before the next eviction.
+"""
 
 _KEY = re.compile(r"[0-9a-f]{32}")
 _ENTRY_NAME = re.compile(r"[0-9a-z][0-9a-z.-]{0,63}")
 
 EntryRanges = Mapping[CacheEntry, Sequence[tuple[int, int]]]
-"""Parts of some entries, each with its offset and its length."""
+"""Byte ranges to read from each cache entry, as ``(offset, length)`` pairs."""
 
 
 class EntryOwner(NamedTuple):
-    """The job that has made an entry. ``label`` is its name, for people."""
+    """The job that created a cache entry. ``label`` is the job's name, as shown to users."""
 
     job_id: str
     label: str
 
 
 class CacheStore(Protocol):
-    """Stores entries, of which the least recently used go when the limit is reached.
+    """A store for cache entries, which evicts the least recently used ones at its size limit.
 
-    The cache only saves time, so no method raises an error if it is full, damaged or out of reach.
-    All methods can wait. They are safe to use from many threads and processes.
+    The cache is only an optimisation, so no method raises an error if the store is full, damaged or
+    unreachable. All methods can block, and are safe to call from multiple threads and processes.
     """
 
     def find(self, keys: Iterable[str]) -> dict[str, list[CacheEntry]]:
-        """Return the entries of those keys that have any, and note that they are in use.
+        """Return the entries under each key, and mark them as used. Keys without any are omitted.
 
-        Each name is listed once. If it was stored several times, the entry is the latest one.
+        Each name is listed once. If a name was stored several times, the latest entry is returned.
         """
 
     def fetch(self, entry: CacheEntry, path: Path) -> Path | None:
-        """Make an entry's bytes readable at ``path``, and return that. The caller must not change
-        the file, and deletes it.
+        """Make an entry's contents available at ``path``, and return the path.
 
-        Returns None if the entry is gone or damaged. A damaged entry is not found again.
+        The caller must not modify the file, and is responsible for deleting it.
+
+        Returns None if the entry is missing or damaged. Later lookups do not find a damaged entry.
         """
 
     def read(self, entry: CacheEntry) -> bytes | None:
-        """Return an entry's bytes; None if it is gone or damaged, as with :meth:`fetch`."""
+        """Return an entry's contents, or None if it is missing or damaged (see :meth:`fetch`)."""
 
     def put(self, key: str, name: str, path: Path, owner: EntryOwner) -> bool:
-        """Store a file. It outlasts a kill at once, and a loss of power after about a second. The
-        file is moved or deleted. It replaces an entry with the same key and name.
+        """Store a file as a cache entry, and return whether it was stored.
 
-        Returns whether it was stored.
+        The entry survives a kill immediately, and a power failure after about a second. It replaces
+        any entry with the same key and name. The file at ``path`` is moved or deleted.
         """
 
     def read_ranges(
         self, ranges: EntryRanges, *, best_copy: bool = False
     ) -> dict[CacheEntry, list[bytes]]:
-        """Return parts of entries, in few requests. An entry that is gone or out of reach is left
-        out. The bytes are not checked, and a part is cut at the end of its entry.
+        """Read byte ranges of several entries, using few requests.
+
+        Missing or unreachable entries are omitted. The data is not verified, and a range is
+        truncated at the end of its entry.
 
         Args:
             best_copy: if the store has several copies, search for an undamaged one. This is slow.
         """
 
     def read_labels(self, entries: Sequence[CacheEntry]) -> dict[CacheEntry, str]:
-        """Return the label of the job that has stored each entry. Some can be left out."""
+        """Return the label of the job that stored each entry. Some entries might be omitted."""
 
     def replace(self, parts: Sequence[CacheEntry], name: str, path: Path) -> bool:
-        """Store a file under the key and the label of the first part, and delete the parts once it
-        would outlast a loss of power. It evicts nothing. The file is moved or deleted.
+        """Replace the entries ``parts`` with a single entry, under the first one's key and label.
 
-        Returns False, and changes nothing, if a part is gone or the file cannot be stored. On a
-        ring, a node that was away can bring a deleted part back.
+        The old entries are deleted only when the new one would survive a power failure. Nothing is
+        evicted. The file at ``path`` is moved or deleted.
+
+        Returns False, and changes nothing, if an old entry is missing or the file cannot be stored.
+        In a ring, a node that was offline can bring a deleted entry back.
         """
 
     def limit_bytes(self) -> int:
-        """Return the size at which entries are evicted."""
+        """Return the cache size at which eviction starts."""
 
     def count_answer_evictions(self) -> int:
-        """Return a number that grows whenever any process evicts answers of calls."""
+        """Return a counter that increases whenever any process evicts call results."""
 
     def list_full_disks(self) -> list[str]:
-        """Return the folder or the nodes whose disks are so full that :meth:`put` is refused."""
+        """Return the folder or the nodes whose disks are too full for :meth:`put` to succeed."""
 
 
 class JobUsage(NamedTuple):
-    """The entries of the jobs with one label. ``used_at_s`` is in seconds since 1970."""
+    """The cache usage of all jobs with one label. ``used_at_s`` is a Unix timestamp."""
 
     label: str
     entries: int
@@ -99,7 +107,7 @@ class JobUsage(NamedTuple):
 
 
 class CacheListing(NamedTuple):
-    """What a cache holds, with the most recently used first, and where it is."""
+    """A cache's usage by job (most recently used first), its size limit and its location."""
 
     jobs: list[JobUsage]
     limit_bytes: int
@@ -107,32 +115,32 @@ class CacheListing(NamedTuple):
 
 
 class ManagedStore(CacheStore, Protocol):
-    """A store that people can list and clear. These methods raise an error if they fail."""
+    """A cache store that users can list and clear. These two methods raise an error on failure."""
 
     def listing(self) -> CacheListing:
-        """Return what the cache holds."""
+        """Return the cache's usage by job."""
 
     def clear(self, label: str | None = None) -> None:
         """Delete the entries of the jobs with this label, or all entries."""
 
 
 def is_key(text: str) -> bool:
-    """Whether the text is a ``CacheKey``."""
+    """Return whether a string is a valid ``CacheKey``."""
     return _KEY.fullmatch(text) is not None
 
 
 def is_entry_name(text: str) -> bool:
-    """Whether the text is an ``EntryName``."""
+    """Return whether a string is a valid ``EntryName``."""
     return _ENTRY_NAME.fullmatch(text) is not None
 
 
 def short_label(label: str) -> str:
-    """Return as much of a job's label as a store keeps."""
+    """Truncate a job's label to the length that a cache store saves."""
     return label.encode(errors="replace")[:LABEL_BYTES_MAX].decode(errors="ignore")
 
 
 def sum_by_label(parts: Iterable[JobUsage]) -> list[JobUsage]:
-    """Add up the parts with equal labels. The most recently used come first."""
+    """Sum the usage for each label, and return the totals with the most recently used first."""
     sums: dict[str, JobUsage] = {}
     for part in parts:
         label, entries, size_bytes, used_at_s = sums.get(part.label, (part.label, 0, 0, 0.0))

@@ -17,7 +17,7 @@ from map_reduce.server.discovery import find_cluster
 
 
 def list_cache(options: argparse.Namespace) -> int:
-    """Print what the cache holds."""
+    """Run ``map-reduce cache``, which prints the cache's usage by job."""
     with _open_cache(options) as cache:
         listing = cache.listing()
     if options.json:
@@ -29,7 +29,7 @@ def list_cache(options: argparse.Namespace) -> int:
 
 
 def clear_cache(options: argparse.Namespace) -> int:
-    """Delete all entries, or those of the jobs with one name."""
+    """Run ``map-reduce cache clear``, which deletes all entries or those of one job name."""
     with _open_cache(options) as cache:
         listing = cache.listing()
         jobs = listing.jobs
@@ -49,7 +49,7 @@ def clear_cache(options: argparse.Namespace) -> int:
 
 @contextmanager
 def _open_cache(options: argparse.Namespace) -> Iterator[ManagedStore]:
-    """Open the cache that a job would use."""
+    """Open the cache that a job would use: the cluster's cache, or else the local folder."""
     if options.scripts and options.address is not None:
         raise ConfigError("--scripts and --address both select a cache; use only one of them")
     if options.scripts or find_cluster(options.address) is None:

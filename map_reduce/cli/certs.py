@@ -16,8 +16,9 @@ from map_reduce.errors import ConfigError
 
 
 def init_authority(options: argparse.Namespace) -> int:
-    """Make the certificate authority of a cluster."""
-    from map_reduce.dht.transport import authority  # late: it needs an extra, but `show` does not
+    """Create a cluster's certificate authority."""
+    # This is imported lazily, because it needs an optional dependency that `show` does not.
+    from map_reduce.dht.transport import authority
 
     folder = _certs_folder(options)
     authority.make_authority(folder)
@@ -30,7 +31,7 @@ def init_authority(options: argparse.Namespace) -> int:
 
 
 def issue_certs(options: argparse.Namespace) -> int:
-    """Make the certificates of a node or a client."""
+    """Issue certificates for a node or a client."""
     from map_reduce.dht.transport import authority
 
     if bool(options.name) == bool(options.client):
@@ -68,7 +69,7 @@ def renew_certs(options: argparse.Namespace) -> int:
 
 
 def roll_over_authority(options: argparse.Namespace) -> int:
-    """Begin or finish the replacement of the authority."""
+    """Start or finish replacing the certificate authority."""
     from map_reduce.dht.transport import authority
 
     folder = _certs_folder(options)
@@ -91,7 +92,7 @@ def roll_over_authority(options: argparse.Namespace) -> int:
 
 
 def show_certs(options: argparse.Namespace) -> int:
-    """Print the certificates in a folder, and when they expire."""
+    """Print the certificates in a folder, with their expiry dates."""
     from_environment = os.environ.get("MR_CERTS_FOLDER")
     folder = options.folder or (
         Path(from_environment) if from_environment else _certs_folder(options)
@@ -107,8 +108,11 @@ def _certs_folder(options: argparse.Namespace) -> Path:
 
 
 def _expand_networks(networks: Sequence[str]) -> list[str]:
-    """Return all addresses of some networks. Raises ConfigError if one is invalid, or they are too
-    many."""
+    """Return the host addresses in the given networks.
+
+    Raises:
+        ConfigError: a network is invalid, or there are too many addresses.
+    """
     hosts: list[str] = []
     for text in networks:
         try:

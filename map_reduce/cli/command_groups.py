@@ -1,4 +1,4 @@
-"""Lists the commands in groups, in the output of ``map-reduce --help``."""
+"""Groups the commands by topic in the output of ``map-reduce --help``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OTHER = "other commands"
 
 
 def format_command_groups(summaries: dict[str, str], width: int = 78) -> str:
-    """Return the commands with their summaries, under the headings of their groups."""
+    """Format the commands and their summaries under the group headings."""
     grouped = {name for names in GROUPS.values() for name in names}
     groups = {**GROUPS, OTHER: tuple(name for name in summaries if name not in grouped)}
     indent = max(map(len, summaries)) + 4
@@ -38,7 +38,7 @@ def format_command_groups(summaries: dict[str, str], width: int = 78) -> str:
 
 
 def list_in_groups(parser: argparse.ArgumentParser, commands: argparse._SubParsersAction) -> None:  # type: ignore[type-arg]
-    """Replace the flat list of argparse, which has no groups of commands."""
+    """Replace argparse's flat list of commands with a grouped list in the parser's help."""
     summaries = {choice.dest: choice.help or "" for choice in commands._choices_actions}
     commands.help = argparse.SUPPRESS
     parser.usage = "%(prog)s [-h] [--version] COMMAND ..."

@@ -1,6 +1,6 @@
-"""The command ``map-reduce doctor``, which finds problems of this machine and its cluster.
+"""The command ``map-reduce doctor``, which finds problems with this machine and its cluster.
 
-It says what to do, and changes nothing. It runs the same checks as a node or client, and prints
+It suggests fixes, but changes nothing. It runs the same checks as a node or client, and prints
 their messages.
 """
 
@@ -52,9 +52,9 @@ OPEN_FILES_MIN = 1024
 
 
 class CheckResult(NamedTuple):
-    """The result of one check. With ``status`` 0 all is well, and there is no ``advice``.
+    """The result of one check. If ``status`` is 0, the check passed and ``advice`` is empty.
 
-    A note is no problem, but no good news either.
+    ``is_note`` marks a result that is not a problem, but that the user should know about.
     """
 
     text: str
@@ -69,7 +69,7 @@ class CheckResult(NamedTuple):
 
 
 def doctor(address: str | None, certs: Path | None) -> tuple[str, int]:
-    """Return the text to print and the exit status: the lowest of all problems, or 0."""
+    """Run all checks, and return the report and the lowest exit status of any problem, or 0."""
     machine = [*_check_machine(certs or certs_in_use())]
     cluster = [*_check_cluster(address, certs)]
     sections = {"the cluster": cluster, "this machine": machine}
@@ -87,7 +87,8 @@ def _all_pass(results: list[CheckResult]) -> bool:
 
 def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
     yield CheckResult(f"map-reduce {describe_this_build()}, Python {platform.python_version()}")
-    if native.compiled is None:  # it is optional, so this is no problem
+    # The C extension is optional, so its absence is not reported as a problem.
+    if native.compiled is None:
         advice = "install a C compiler and Python's headers, then reinstall map-reduce"
         if IS_WINDOWS:
             advice = "install Microsoft's C++ Build Tools, then reinstall map-reduce"
@@ -122,7 +123,10 @@ def _check_machine(certs: Path | None) -> Iterator[CheckResult]:
 
 
 def _check_bytecode(module: Path) -> Iterator[CheckResult]:
-    """Check an imported module of the package. If Python could write its bytecode, it has."""
+    """Report if an imported module of this package has no cached bytecode.
+
+    Python would have written the bytecode during the import if it had been able to.
+    """
     if module.suffix == ".py" and not Path(importlib.util.cache_from_source(str(module))).exists():
         yield CheckResult(
             "map-reduce has no bytecode, and Python cannot write any here, so each process "
@@ -133,7 +137,7 @@ def _check_bytecode(module: Path) -> Iterator[CheckResult]:
 
 
 def _check_spelling(environ: Mapping[str, str]) -> Iterator[CheckResult]:
-    """Find variables that a node ignores, and that look like settings."""
+    """Report environment variables that look like misspelled settings, which a node ignores."""
     fields = (*dataclasses.fields(ClusterConfig), *dataclasses.fields(NodeConfig))
     settings = [field.metadata["variable"] for field in fields]
     for name in environ:
@@ -161,7 +165,7 @@ def _check_disks(config: NodeConfig) -> Iterator[CheckResult]:
 
 
 def _check_credentials(config: NodeConfig, certs: Path | None) -> Iterator[CheckResult]:
-    """Check the token or certificates, and whether a node could listen with them on its address."""
+    """Check the token or certificates, and whether they allow a node to listen on its address."""
     try:
         identity = credentials(certs)
         is_client = isinstance(identity, Certificates) and identity.loaded.own.role is Role.CLIENT
@@ -233,7 +237,10 @@ def _check_ring(report: RingReport, source: str) -> Iterator[CheckResult]:
 
 
 def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterator[CheckResult]:
-    """A client with other code is only a note, because clients are upgraded last."""
+    """Check that the nodes and this machine run the same build of map-reduce.
+
+    A client with a different build is not a problem, because clients are upgraded last.
+    """
     places: dict[str, list[Member]] = {}
     for node in nodes:
         build = describe_build(node.version, node.code_digest)
@@ -252,7 +259,11 @@ def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterato
 
 
 def _check_packages(found: EnvironmentDifferences) -> Iterator[CheckResult]:
-    """A missing package is only a note: few jobs use all packages, and tasks avoid such nodes."""
+    """Report the differences between the packages on the nodes and in this environment.
+
+    A missing package is not a problem, because few jobs use all packages, and tasks avoid nodes
+    that do not have the ones they need.
+    """
     if found.versions:
         text = "\n           ".join(["packages have different versions:", *found.versions])
         yield CheckResult(text, 1, found.cure)

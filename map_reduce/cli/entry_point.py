@@ -1,4 +1,4 @@
-"""Runs the command that a command line names, and turns its errors into an exit status."""
+"""Parses the command line, runs the command, and converts errors into an exit status."""
 
 from __future__ import annotations
 
@@ -23,11 +23,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         try:
             return _run_command(sys.argv[1:] if arguments is None else arguments)
         finally:
-            sys.stdout.flush()  # here, where an error can still be reported
-    except BrokenPipeError:  # as in: map-reduce run … | head
+            # Flush now, while an error can still be reported.
+            sys.stdout.flush()
+    except BrokenPipeError:
+        # The reader has closed the pipe, as in `map-reduce run … | head`.
         _discard_output()
         return EXIT_FAILED
-    except OSError as error:  # for example, the output's disk is full
+    except OSError as error:
+        # For example, the output is redirected to a full disk.
         _discard_output()
         print(f"map-reduce: {error}", file=sys.stderr)
         return EXIT_FAILED
@@ -44,7 +47,8 @@ def _run_command(arguments: Sequence[str]) -> int:
     except ConfigError as error:
         print(f"map-reduce: {error}", file=sys.stderr)
         return EXIT_USAGE
-    except (MapReduceError, MapReduceWarning) as error:  # a warning only with -W error
+    except (MapReduceError, MapReduceWarning) as error:
+        # A warning is raised only if Python runs with -W error.
         print(f"map-reduce: {error}", file=sys.stderr)
         return EXIT_FAILED
     except KeyboardInterrupt:
@@ -52,6 +56,5 @@ def _run_command(arguments: Sequence[str]) -> int:
 
 
 def _discard_output() -> None:
-    """Discard the remaining output, so that the interpreter does not try to write it when it
-    exits."""
+    """Redirect stdout to the null device, so that Python does not retry the write at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

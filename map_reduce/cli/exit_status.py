@@ -1,13 +1,13 @@
 """The exit statuses that all commands share.
 
-The statuses 3 to 7 stand for problems of a cluster (``client/cluster/ring_report.py``).
+The statuses 3 to 7 indicate problems with a cluster (``client/cluster/ring_report.py``).
 """
 
 EXIT_FAILED = 1
-"""The command failed, or the reader of its output stopped reading."""
+"""Exit status if the command failed, or if the reader of its output closed the pipe."""
 
 EXIT_USAGE = 2
-"""There is a mistake on the command line or in a setting."""
+"""Exit status for an invalid command line or setting."""
 
 EXIT_INTERRUPTED = 130
-"""The user pressed Ctrl-C."""
+"""Exit status if the user pressed Ctrl-C."""

@@ -1,7 +1,7 @@
-"""Turns Python expressions and lambdas of the command line into functions.
+"""Compiles Python expressions and lambdas from the command line into functions.
 
-They are pickled as their text, and compiled again in each worker. So the cache knows them by their
-text, too.
+These functions are pickled as source text, and compiled again in each worker. The cache therefore
+also identifies them by their source text.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MODULES = (
     *("ipaddress", "itertools", "json", "math", "operator", "os", "pathlib", "random", "re"),
     *("shlex", "statistics", "string", "time", "unicodedata", "urllib"),
 )
-"""The modules that need no import."""
+"""Modules that an expression can use without importing them."""
 
 RECORD_NAMES = {
     "line": "_as_line(_record)",
@@ -38,7 +38,7 @@ RECORD_NAMES = {
     "FNR": "_origin().number + 1",
     "FILENAME": "_origin().file",
 }
-"""The names that an expression has for a record, each with the code that gives its value."""
+"""Variables that describe the current record in an expression, and the code that computes each."""
 
 _CONVERSIONS = ("num", "_num_or_text")
 _TEXT_FUNCTIONS = ("str", "format", "join", "strftime", "zfill", "ljust", "rjust")
@@ -57,22 +57,22 @@ _AWK_SYNTAX = (
 
 
 class Notation(NamedTuple):
-    """How the fields and numbers of the input are written: ``--separator`` and ``--decimal``."""
+    """The input's field separator and decimal mark, from ``--separator`` and ``--decimal``."""
 
     separator: str | None = None
     decimal: str | None = None
     recognised: str = UNKNOWN
-    """The decimal mark that a sample of the files shows."""
+    """The decimal mark that was detected in a sample of the input files."""
 
     def to_number(self, value: Any) -> Any:
-        """Return the number in a text, and other values as they are. A missing one is NaN."""
+        """Parse a string as a number. A missing value becomes NaN, and others are unchanged."""
         number = self.to_number_or_text(value)
         if isinstance(number, str):
             raise ValueError(f"{shown(value)} is not a number")
         return number
 
     def to_number_or_text(self, value: Any) -> Any:
-        """Do as :meth:`to_number`, but return a text that is no number as it is."""
+        """Convert a value like :meth:`to_number`, but return a non-numeric string unchanged."""
         if not isinstance(value, str):
             return math.nan if value is None else value
         if value.strip() in MISSING:
@@ -89,14 +89,14 @@ class Notation(NamedTuple):
 
 
 class Inline:
-    """A function that was written on the command line.
+    """A function that is defined by an expression or a lambda on the command line.
 
     Attributes:
-        tree: the syntax of the expression, or of the lambda's body.
-        parameters: the names of its arguments; none for an expression of a record.
-        names: the names that it uses but does not define.
-        corrected_in: the last release that has corrected what this text computes, or "". It is in
-            the pickle, so the cache does not give the outputs of earlier releases.
+        tree: the syntax tree of the expression, or of the lambda's body.
+        parameters: the names of the function's parameters. Empty for an expression over a record.
+        names: the expression's free variables.
+        corrected_in: the latest release that fixed the result of this expression, or "". It is part
+            of the pickle, so that the cache does not reuse the outputs of earlier releases.
     """
 
     def __init__(self, text: str, flag: str, parameters: tuple[str, ...], notation: Notation):
@@ -157,7 +157,7 @@ class Inline:
 
     @property
     def names_columns(self) -> bool:
-        """Whether it needs the rows of a table, as ``row["city"]`` does."""
+        """Whether the function needs table rows as records, as ``row["city"]`` does."""
         if not self.parameters:
             return "row" in self.names
         record = self.parameters[-1]
@@ -167,18 +167,19 @@ class Inline:
 
     @property
     def asks_for_text(self) -> bool:
-        """Whether its result is meant as text, as that of ``str(f[1])`` is."""
+        """Whether the result is explicitly converted to a string, as in ``str(f[1])``."""
         return _called(self._result) == "str"
 
     def name_results(self) -> tuple[str, ...]:
-        """Return a name for each cell of its result, such as ``city`` for ``row["city"]``."""
+        """Return a column name for each cell of the result, such as ``city`` for
+        ``row["city"]``."""
         return _name_cells(self._result)
 
     def list_numbers(self, *, with_value: bool) -> list[int | str]:
-        """Return the names and numbers of the fields that it reads as numbers.
+        """Return the names or positions of the fields that the function reads as numbers.
 
         Args:
-            with_value: whether the last cell of its result becomes a number, too.
+            with_value: whether the last cell of the result is also converted to a number.
         """
         parts = [
             node.args[0]
@@ -194,7 +195,7 @@ class Inline:
 
     @property
     def _result(self) -> ast.expr:
-        """The syntax of its result, or of the first one in a list."""
+        """The syntax tree of the result, or of its first element if the result is a list."""
         if isinstance(self.tree, ast.ListComp | ast.GeneratorExp):
             return self.tree.elt
         return (
@@ -203,12 +204,12 @@ class Inline:
 
 
 def is_lambda(text: str) -> bool:
-    """Return whether a text is meant as a lambda, even if it has a mistake."""
+    """Return whether a string starts like a lambda, even if it has a syntax error."""
     return bool(_LAMBDA.match(text))
 
 
 def uses_names(text: str, names: Mapping[str, str] | tuple[str, ...]) -> bool:
-    """Return whether a text is meant as an expression of these names, even with a mistake."""
+    """Return whether an expression uses any of ``names``, even if it has a syntax error."""
     try:
         return not _free_names(ast.parse(text.strip(), mode="eval")).isdisjoint(names)
     except (SyntaxError, ValueError):
@@ -216,7 +217,7 @@ def uses_names(text: str, names: Mapping[str, str] | tuple[str, ...]) -> bool:
 
 
 class _NumberedFields(list[Any]):
-    """Fields that are counted as in awk: 0 is the whole record, and a missing one is empty."""
+    """A record's fields, indexed as in awk: 0 is the whole record, and a missing field is ""."""
 
     __slots__ = ("record",)
     record: Any
@@ -265,10 +266,11 @@ def _spelled(row: Any, name: str) -> str:
 
 
 def _warn_of_column(record: Any, name: str) -> None:
-    """Warn if the record shows a column with a name of expressions, such as ``line``."""
+    """Warn if the record has a column whose name is reserved in expressions, such as ``line``."""
     can_show = type(record) is str or isinstance(record, dict)
     if can_show and (name in record or _CAPITALISED.get(name, name) in record):
-        in_header = rf'(?i)(^|[,;|\t]) *"?{name}"? *([,;|\t]|$)|[{{,] *"{name}" *:'  # CSV or JSON
+        # This pattern matches the name in a CSV header, or as a key of a JSON object.
+        in_header = rf'(?i)(^|[,;|\t]) *"?{name}"? *([,;|\t]|$)|[{{,] *"{name}" *:'
         if isinstance(record, dict) or (re.search(in_header, record) and origin().number == 0):
             warn(
                 f"the input has a column {name!r}, but the name {name} has another meaning in "
@@ -287,13 +289,14 @@ _HELPERS = {
 
 
 class _FieldsAsNumbers(ast.NodeTransformer):
-    """Makes a field a number if it is compared with one, or calculated with.
+    """Converts a field to a number if it is compared with a number or used in arithmetic.
 
-    Python would find ``f[9] == 500`` false for every line, and repeat the text for ``f[9] * 2``.
+    Otherwise ``f[9] == 500`` would be false for every line, and ``f[9] * 2`` would repeat the
+    string.
     """
 
     converts_indirect_fields = False
-    """Whether it has converted more than a subscript, such as ``row.get("n")`` or ``f[1] or 0``."""
+    """Whether a field that is not a plain subscript, such as ``row.get("n")``, was converted."""
 
     def visit_Compare(self, node: ast.Compare) -> ast.AST:
         self.generic_visit(node)
@@ -325,7 +328,7 @@ class _FieldsAsNumbers(ast.NodeTransformer):
 
 
 class _WithTextChecks(ast.NodeTransformer):
-    """Hands an operation to :class:`TextChecks`, unless its syntax shows what is meant."""
+    """Rewrites operations into :class:`TextChecks` calls, unless the operand types are evident."""
 
     def __init__(self, flag: str) -> None:
         self._is_value = flag == "value"
@@ -333,8 +336,9 @@ class _WithTextChecks(ast.NodeTransformer):
     def visit_BinOp(self, node: ast.BinOp) -> ast.AST:
         sides = (node.left, node.right)
         is_clear = any(map(_is_text, sides)) or all(map(_is_number, sides))
-        if isinstance(node.op, ast.Add):  # parts of a date are joined to a key
+        if isinstance(node.op, ast.Add):
             is_clear |= any(map(_is_number, sides))
+            # Slices are usually concatenated on purpose, for example to build a key from a date.
             is_clear |= any(map(_is_slice, sides)) and not self._is_value
         self.generic_visit(node)
         if is_clear or not isinstance(node.op, ast.Add | ast.Mult):
@@ -385,7 +389,7 @@ def _check(method: str, *arguments: ast.expr, keywords: Iterable[ast.keyword] = 
 
 
 class _NamesInAnySpelling(ast.NodeTransformer):
-    """Lets ``row["city"]``, ``row.get("city")`` and ``"city" in row`` find ``City``."""
+    """Lets ``row["city"]``, ``row.get("city")`` and ``"city" in row`` match the column ``City``."""
 
     def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
         self.generic_visit(node)
@@ -413,7 +417,7 @@ def _in_spelling_of(row: ast.expr, name: ast.expr) -> ast.expr:
 
 
 def _list_values(nodes: Iterable[ast.expr]) -> Iterator[ast.expr]:
-    """Yield the parts whose text expressions can give, such as ``a`` of ``a.strip() or 0``."""
+    """Yield the subexpressions that can supply each value, such as ``a`` in ``a.strip() or 0``."""
     for node in nodes:
         if isinstance(node, ast.IfExp):
             yield from _list_values((node.body, node.orelse))
@@ -429,7 +433,7 @@ def _list_values(nodes: Iterable[ast.expr]) -> Iterator[ast.expr]:
 
 
 def _is_number(node: ast.expr) -> bool:
-    """Return whether the syntax shows that this is a number, or a collection of numbers."""
+    """Return whether an expression is evidently a number, or a collection of numbers."""
     if isinstance(node, ast.Constant):
         return type(node.value) in (int, float)
     if isinstance(node, ast.UnaryOp):
@@ -447,7 +451,7 @@ def _is_number(node: ast.expr) -> bool:
 
 
 def _is_text(node: ast.expr) -> bool:
-    """Return whether the syntax shows that this is meant as text."""
+    """Return whether an expression is evidently a string."""
     if isinstance(node, ast.BinOp):
         return _is_text(node.left) or _is_text(node.right)
     if isinstance(node, ast.Constant):
@@ -456,7 +460,7 @@ def _is_text(node: ast.expr) -> bool:
 
 
 def _is_field(node: ast.expr) -> bool:
-    """Return whether this gives a field, as ``f[1]``, ``row.get("n")`` and ``f[1] or 0`` do."""
+    """Return whether an expression reads a field, like ``row.get("n")`` or ``f[1] or 0``."""
     values = [value for value in _list_values([node]) if not _is_number(value)]
     return bool(values) and all(
         isinstance(value, ast.Subscript)
@@ -471,7 +475,7 @@ def _is_slice(node: ast.expr) -> bool:
 
 
 def _called(node: ast.AST) -> str:
-    """Return the name of the function or method that is called; "" for other syntax."""
+    """Return the name of the called function or method, or "" if the node is not a call."""
     return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
 
 
@@ -481,7 +485,7 @@ def _can_be_repeated(node: ast.expr) -> bool:
 
 
 def _names_used_as_cells(tree: ast.expr) -> Iterator[str]:
-    """Yield the names that stand where a cell would, as in ``type == "car"`` or ``num(id)``."""
+    """Yield the variables that are used like columns, as in ``type == "car"`` or ``num(id)``."""
     cells = [*tree.elts] if isinstance(tree, ast.Tuple) else [tree]
     for node in ast.walk(tree):
         if isinstance(node, ast.BinOp):
@@ -502,15 +506,16 @@ def _names_used_as_cells(tree: ast.expr) -> Iterator[str]:
 
 
 def _subscript_of(node: ast.AST, name: str) -> Any:
-    """Return the constant in ``name[constant]``; None for other syntax."""
+    """Return the constant in ``name[constant]``, or None if the node has a different form."""
     if isinstance(node, ast.Subscript) and ast.unparse(node.value) == name:
-        with suppress(ValueError, TypeError):  # it is no constant
+        # literal_eval() fails if the subscript is not a constant.
+        with suppress(ValueError, TypeError):
             return ast.literal_eval(node.slice)
     return None
 
 
 def _names_of_members(tree: ast.expr) -> dict[Any, str]:
-    """Return the names in ``row["user"]["id"]``, each with the code of the object that has it."""
+    """Map each string key in an expression like ``row["user"]["id"]`` to its container's code."""
     return {
         node.slice.value: owner
         for node in ast.walk(tree)
@@ -533,6 +538,7 @@ def _parse(text: str, flag: str) -> ast.expr:
         return ast.parse(text.strip(), mode="eval").body
     except (SyntaxError, ValueError) as error:
         problem = f"--{flag} {text!r}: this is not a Python expression: {error.args[0]}"
+    # Translate awk syntax outside of string literals. If the result parses, suggest it.
     parts = re.split(r"""("[^"]*"|'[^']*')""", text.strip())
     for pattern, replacement in _AWK_SYNTAX:
         parts[::2] = (re.sub(pattern, replacement, part) for part in parts[::2])
@@ -544,7 +550,8 @@ def _parse(text: str, flag: str) -> ast.expr:
 
 
 def _for_shell(flag: str, text: str) -> str:
-    import shlex  # late: only for a message
+    # This is imported lazily, because only an error message needs it.
+    import shlex
 
     return f"--{flag} {shlex.quote(text)}"
 

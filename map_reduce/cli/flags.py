@@ -1,4 +1,4 @@
-"""The building blocks of the parser that several commands share."""
+"""Argument parsing helpers and flags that several commands share."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from map_reduce.util.redaction import redact_links
 from map_reduce.writers.formats import FORMATS
 
 NETWORK_HOSTS_MAX = 256
-"""With this many addresses a certificate has about 4 kB, and each handshake sends it."""
+"""Maximum number of addresses in a certificate. Every handshake then sends about 4 kB."""
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that suggests the right command or flag after a typing error."""
+    """An argument parser that suggests the correct command or flag after a typo."""
 
     def __init__(self, **details: Any) -> None:
         self._commands: Mapping[str, Parser] | None = None
@@ -34,8 +34,10 @@ class Parser(argparse.ArgumentParser):
         super().error(redact_links(message))
 
     def check(self, arguments: Sequence[str]) -> None:
-        """Exit with a hint if a command or flag looks like a known one; argparse reports all other
-        errors."""
+        """Exit with a hint if a command or flag looks like a misspelling of a known one.
+
+        All other errors are left to argparse.
+        """
         flags = [name for name in self._option_string_actions if name.startswith("--")]
         for at, word in enumerate(arguments):
             flag = word.partition("=")[0]
@@ -54,7 +56,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def add_output_flags(command: argparse._ActionsContainer) -> None:
-    """Add the flags that say how results are printed or saved."""
+    """Add the flags that control how results are printed or saved."""
     add = command.add_argument
     add(
         "--top",
@@ -132,7 +134,7 @@ def add_output_flags(command: argparse._ActionsContainer) -> None:
 
 
 def add_job_argument(command: argparse.ArgumentParser) -> None:
-    """Add the argument that names a job, and the flags that name its cluster."""
+    """Add the ``JOB`` argument, and the flags that select the job's cluster."""
     command.add_argument(
         "job", metavar="JOB", help="id of the job, or a prefix of it (see map-reduce jobs)"
     )
@@ -140,7 +142,7 @@ def add_job_argument(command: argparse.ArgumentParser) -> None:
 
 
 def add_cluster_flags(command: argparse._ActionsContainer, whose: str = "client") -> None:
-    """Add the flags that name a cluster and the credentials for it."""
+    """Add the flags that select a cluster and its credentials."""
     command.add_argument(
         "--address",
         metavar="HOST:PORT",
@@ -150,7 +152,7 @@ def add_cluster_flags(command: argparse._ActionsContainer, whose: str = "client"
 
 
 def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
-    """Add the flag that names the folder with the certificates of a node or client."""
+    """Add the ``--certs`` flag, which selects the certificate folder of a node or client."""
     command.add_argument(
         "--certs",
         type=Path,
@@ -163,10 +165,10 @@ def add_certs_flag(command: argparse._ActionsContainer, whose: str) -> None:
 def command_in(
     module: str, function: str, *, needs_posix: str = ""
 ) -> Callable[[argparse.Namespace], int]:
-    """Return a command that imports its module of ``cli`` only when it runs.
+    """Return a command function that imports its module from ``cli`` only when it is called.
 
     Args:
-        needs_posix: the name of the command, if it is refused on Windows.
+        needs_posix: the command's name, if the command is not available on Windows.
     """
 
     def run(options: argparse.Namespace) -> int:
@@ -180,7 +182,7 @@ def command_in(
 
 
 def add_ssh_flags(parser: argparse.ArgumentParser) -> None:
-    """Add the flags that say how ssh is called."""
+    """Add the flags that control how ssh is invoked."""
     add = parser.add_argument
     add("--ssh", metavar="COMMAND", help="command to use for ssh, such as 'ssh -J gate'")
     add("--ssh-config", metavar="FILE", help="configuration file for ssh")

@@ -1,4 +1,4 @@
-"""Loads the functions that flags such as ``--map`` name."""
+"""Loads the functions that are specified with flags such as ``--map``."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ READY_MADE: dict[str, tuple[ModuleType, tuple[str, ...]]] = {
     ),
     "by": (builtins, ("str",)),
 }
-"""The module and names of the ready-made functions for each role."""
+"""The module and the names of the built-in functions for each role."""
 
 CALL = re.compile(r"(\w+)\(.*\)", re.DOTALL)
 PATTERN = re.compile(r"""^((?:matches|groups)\(\s*(?:pattern\s*=\s*)?)(?=["'])""")
@@ -51,17 +51,17 @@ PARAMETERS = {
     "sort-values": ("value",),
     "by": ("key",),
 }
-"""The names that an expression has for the arguments, in the roles that get no record."""
+"""Parameter names that an expression can use, for each role that does not receive a record."""
 
 
 def load_functions(
     texts: Mapping[str, str], notation: Notation = PLAIN
 ) -> dict[str, Callable[..., Any]]:
-    """Return the functions of a job, by their roles: see :func:`load_function`.
+    """Load a job's functions with :func:`load_function`, and return them by role.
 
     Raises:
-        FunctionError: as there; or the name is a ready-made map function and also a function in a
-            file that another role names, so it is ambiguous.
+        FunctionError: a function cannot be loaded, or the name for ``--map`` is ambiguous, because
+            it is both a built-in map and a function in a file that another role uses.
     """
     functions = {role: load_function(text, role, notation) for role, text in texts.items()}
     name = texts.get("map", "")
@@ -76,15 +76,17 @@ def load_functions(
 
 
 def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[..., Any]:
-    """Return the function that ``jobs.py:count`` or ``package.module:count`` names, or that of an
-    expression or a lambda. For map and reduce it can also be a ready-made one, such as
-    ``fields(7)``, ``sum`` or ``top(3)``; for reduce also several, such as ``count,p95``.
+    """Load a function from a reference, an expression or a lambda.
+
+    A reference has the form ``jobs.py:count`` or ``package.module:count``. For map and reduce,
+    ``text`` can also name a built-in function, such as ``fields(7)``, ``sum`` or ``top(3)``. For
+    reduce, it can list several functions, such as ``count,p95``.
 
     Args:
-        notation: how the fields and numbers of the input are written.
+        notation: the input's field separator and decimal mark.
 
     Raises:
-        FunctionError: there is no such file, module or name, or loading it failed.
+        FunctionError: the file, module or name does not exist, or loading it failed.
     """
     if role == "reduce" and len(parts := split_reducers(text)) > 1:
         several: Mapping[str, Any] = {part: load_function(part, role) for part in parts}
@@ -105,9 +107,9 @@ def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[
 
 
 def load_record_function(text: str, flag: str, notation: Notation) -> Callable[[Any], Any]:
-    """Return a function of one record: an expression, a lambda, or ``jobs.py:name``.
+    """Load a function that takes one record, from an expression, a lambda or ``jobs.py:name``.
 
-    Raises as :func:`load_function`.
+    Raises the same errors as :func:`load_function`.
     """
     if REFERENCE.fullmatch(text):
         return _load_reference(text, flag)
@@ -115,7 +117,7 @@ def load_record_function(text: str, flag: str, notation: Notation) -> Callable[[
 
 
 def split_reducers(text: str) -> list[str]:
-    """Return the reducers in a text such as ``count,top(3)``."""
+    """Split a list of reducers such as ``count,top(3)`` at its top-level commas."""
     if is_lambda(text) or ("," in text and os.path.isfile(text.rpartition(":")[0])):
         return [text]
     parts = [""]
@@ -146,7 +148,8 @@ def _load_reference(text: str, role: str) -> Callable[..., Any]:
         module = _module(source)
     except FunctionError:
         raise
-    except Exception as error:  # the user's module can raise anything while it loads
+    except Exception as error:
+        # The user's module can raise any exception during its import.
         problem = f"{type(error).__name__}: {error}"
         raise FunctionError(f"--{role} {text!r}: loading {source} failed: {problem}") from error
     try:
@@ -162,10 +165,10 @@ def _load_reference(text: str, role: str) -> Callable[..., Any]:
 
 
 def load_exception(text: str) -> type[BaseException]:
-    """Return the class that ``OSError``, ``urllib.error.URLError`` or ``jobs.py:Busy`` names.
+    """Load an exception class, such as ``OSError``, ``urllib.error.URLError`` or ``jobs.py:Busy``.
 
     Raises:
-        FunctionError: there is no such class of exceptions.
+        FunctionError: there is no such exception class.
     """
     module, _, name = text.rpartition(".")
     found: object
@@ -182,7 +185,7 @@ def load_exception(text: str) -> type[BaseException]:
 
 
 def _ready_made(text: str, role: str, notation: Notation) -> Callable[..., Any] | None:
-    """Return the ready-made function; None if there is none for this name and these arguments."""
+    """Return the built-in function that ``text`` specifies, or None if there is no match."""
     module, names = READY_MADE[role]
     if role == "reduce" and (percentile := PERCENTILE.fullmatch(text)):
         return reducers.quantile(float(f"{percentile[1]}e-2"))
@@ -192,7 +195,8 @@ def _ready_made(text: str, role: str, notation: Notation) -> Callable[..., Any] 
     if call is None or call[1] not in {name.partition("(")[0] for name in names if "(" in name}:
         return None
     try:
-        # A pattern is a raw string: \b matches the edge of a word, and is no backspace.
+        # Parse a regular expression as a raw string, so that \b means a word boundary and not a
+        # backspace.
         parsed = ast.parse(PATTERN.sub(r"\1r", text), mode="eval").body
         assert isinstance(parsed, ast.Call)
         arguments = [ast.literal_eval(argument) for argument in parsed.args]
@@ -220,12 +224,13 @@ def _module(source: str) -> ModuleType:
 
 def _import(source: str) -> ModuleType:
     if "" not in sys.path:
-        sys.path.insert(0, "")  # modules of the current folder, as with python -m
+        # Find modules in the current folder, as `python -m` does.
+        sys.path.insert(0, "")
     return importlib.import_module(source)
 
 
 def _load_file(path: Path) -> ModuleType:
-    """Load a file as one module, even if several functions come from it."""
+    """Import a Python file. It is executed only once, even if several functions come from it."""
     name = f"_map_reduce_run_{path.resolve().stem}"
     if name in sys.modules:
         return sys.modules[name]
@@ -236,10 +241,12 @@ def _load_file(path: Path) -> ModuleType:
         raise FunctionError(f"{path} cannot be loaded as Python")
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
-    sys.path.insert(0, str(path.resolve().parent))  # for modules in the same folder
+    # Allow the file to import modules from its own folder.
+    sys.path.insert(0, str(path.resolve().parent))
     try:
         spec.loader.exec_module(module)
-    except BaseException:  # also sys.exit() in the file: as import does
+    except BaseException:
+        # Unregister the module as a failed import would, even if the file calls sys.exit().
         del sys.modules[name]
         raise
     return module

@@ -1,6 +1,6 @@
 """The commands ``map-reduce ring`` and ``ping``, which report the health of a cluster.
 
-Each kind of problem has an exit status. If there are several problems, the lowest counts.
+Each kind of problem has its own exit status. If there are several problems, the lowest is used.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from map_reduce.server.hostnames import own_host
 POLL_S = 1.0
 
 PING_S_MAX = 4.0
-"""After this time, ping does not try again. The health check of the image allows ten seconds."""
+"""Time after which ``ping`` stops retrying. The container image's health check allows 10 s."""
 
 
 def ring(
@@ -50,22 +50,24 @@ def ring(
     wait_s: float = 0.0,
     nodes: int | None = None,
 ) -> tuple[str, int]:
-    """Return the text to print about a ring, and the exit status.
+    """Check a ring's health, and return the report to print and the exit status.
 
     Args:
-        wait_s: how long to wait until there is no problem and no repair.
-        nodes: how many nodes there should be; None: as many as the nodes expect.
+        wait_s: the maximum time to wait until there are no problems and no repairs in progress.
+        nodes: the expected number of nodes. If None, the number that the nodes expect is used.
 
     Raises:
-        NoNodeError: no node answers.
-        ConfigError: ``wait_s`` or ``nodes`` makes no sense.
+        NoNodeError: no node responds.
+        ConfigError: ``wait_s`` or ``nodes`` is out of range.
     """
-    if not wait_s >= 0:  # nan, too
+    # The negated comparison also rejects NaN.
+    if not wait_s >= 0:
         raise ConfigError(f"--wait must be at least 0 seconds, got {wait_s:g}")
     if nodes is not None and nodes < 1:
         raise ConfigError(f"--nodes must be at least 1, got {nodes}")
     until_s = time.monotonic() + wait_s
-    pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+    # This event is never set. Waiting on it is a sleep that Ctrl-C interrupts immediately.
+    pause = threading.Event()
     announced = ""
     report = None
     while True:
@@ -92,11 +94,11 @@ def ring(
 
 
 def accept(address: str | None, certs: Path | None) -> str:
-    """Tell all nodes that their present number is enough.
+    """Make all nodes accept the cluster's current size as complete.
 
     Raises:
-        NoNodeError: no node answers.
-        Refused: the cluster uses certificates, and this is not a node's.
+        NoNodeError: no node responds.
+        Refused: the cluster uses certificates, and ``certs`` is not a node's certificate.
     """
     with open_cluster(address, certs) as session:
         members = session.members()
@@ -109,15 +111,17 @@ def accept(address: str | None, certs: Path | None) -> str:
 def ping(
     address: str | None, certs: Path | None, *, as_json: bool = False, alive: bool = False
 ) -> tuple[str, int]:
-    """Ask one node, by default that of this machine's settings; return text and exit status.
+    """Check one node, and return the report to print and the exit status.
+
+    Without an address, check the node that this machine's settings describe.
 
     Args:
-        alive: check only that the node answers.
+        alive: whether to check only that the node responds.
 
     Raises:
-        NoNodeError: the node does not answer.
-        Unreachable: the node answers, but is in no ring, or cut off from it.
-        ConfigError: no node is named.
+        NoNodeError: the node does not respond.
+        Unreachable: the node responds, but is not in a ring or cannot reach its ring.
+        ConfigError: no node is specified.
     """
     if address is None:
         config = NodeConfig.from_environment()

@@ -1,4 +1,4 @@
-"""The commands that read the history of jobs."""
+"""The commands that read the job history: ``jobs``, ``show``, ``logs`` and ``replay``."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def list_jobs(options: argparse.Namespace) -> int:
 
 
 def show_job(options: argparse.Namespace) -> int:
-    """Print the problems of the cluster, and everything that is known about a job."""
+    """Print the cluster's problems, followed by a job's full report."""
 
     def print_problems(session: Session) -> None:
         if not options.json and not (health := check_health(session)).healthy:
@@ -46,13 +46,13 @@ def show_job(options: argparse.Namespace) -> int:
 
 
 def show_logs(options: argparse.Namespace) -> int:
-    """Print the output of a job."""
+    """Print the output that a job's functions wrote."""
     print_logs(options.address, options.certs_folder, options.job, follow=options.follow)
     return 0
 
 
 def replay_failure(options: argparse.Namespace) -> int:
-    """Call a function of a job again with a record that it failed at."""
+    """Call a job's function again with a record on which it failed."""
     record = find_job_record(options.address, options.certs_folder, options.job)
     call = select_call(record.failed_calls, options.record)
     functions = load_stored_functions(record.id, alone=True)

@@ -1,13 +1,14 @@
-"""Acts as the first process of a container, which has to reap orphans.
+"""Acts as a container's init process, which has to reap orphans.
 
-The kernel makes process 1 the parent of all processes whose parent has ended, such as those that
-user code leaves behind. An ended process stays a zombie, and counts against limits, until its
-parent waits for it. A node cannot wait for any child, because it would take the exit statuses that
-its other parts wait for. So if a node would be process 1, it runs as a child of it instead::
+The kernel makes process 1 the parent of all orphaned processes, such as those that user code leaves
+behind. An exited process remains a zombie, and counts against limits, until its parent waits for
+it. A node cannot wait for arbitrary children, because it would consume exit statuses that its other
+components are waiting for. So if a node would be process 1, it runs as a child of process 1
+instead::
 
     process 1: waits, reaps, forwards signals ──▶ the node ──▶ fork server ──▶ workers ──▶ …
 
-With ``docker run --init`` there already is such a process, and nothing is done.
+With ``docker run --init`` there already is an init process, and this module does nothing.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ FORWARDED_SIGNALS = available("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1
 
 
 def fork_if_init_process() -> None:
-    """If this is process 1, return in a child of it; otherwise return at once."""
+    """If this is process 1, fork and return only in the child. Otherwise, do nothing."""
     if os.getpid() != 1:
         return
     sys.stdout.flush()
@@ -35,14 +36,18 @@ def fork_if_init_process() -> None:
 
 
 def _wait_for(node: int) -> int:
-    """Return the node's exit status, as a shell shows it; reap other processes meanwhile."""
+    """Forward signals and reap children until the node exits, and return its exit status.
+
+    As in a shell, the status of a node that was killed by a signal is 128 plus the signal number.
+    """
     while True:
         number = signal.sigwait({*FORWARDED_SIGNALS, signal.SIGCHLD})
         if number != signal.SIGCHLD:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(node, number)
             continue
-        with contextlib.suppress(ChildProcessError):  # no ended child is left
+        # waitpid() raises ChildProcessError if there are no more children.
+        with contextlib.suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == node:
                     status = os.waitstatus_to_exitcode(ended[1])

@@ -33,20 +33,22 @@ _ESCAPED = {"\\n": "\n", "\\t": "\t", "\\0": "\0"}
 def files_from_flags(
     format: str, paths: Iterable[str], encoding: str | None, flags: Mapping[str, str | int | None]
 ) -> Files:
-    """Return the input of ``map-reduce run``, by the name of its ``--input-format``.
+    """Build the input of ``map-reduce run`` for the given ``--input-format``.
 
     Args:
-        flags: the flags in :data:`INPUT_FLAGS`, None for those that were not given.
+        flags: the values of :data:`INPUT_FLAGS`, with None for flags that were not given.
 
     Raises:
-        ConfigError: a flag does not belong to the format.
+        ConfigError: a flag does not apply to the format.
     """
-    import inspect  # late: only commands need it
+    # This is imported lazily, because only commands need it.
+    import inspect
 
     arguments: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
     if format == "lines" and arguments.keys() & {"sheet", "array"}:
         format = "excel" if "sheet" in arguments else "json"
-    if "separator" in arguments:  # a shell passes \\n as two characters
+    if "separator" in arguments:
+        # A shell passes an escape such as \n as two characters.
         arguments["separator"] = re.sub(
             r"\\[nt0]", lambda escape: _ESCAPED[escape[0]], arguments["separator"]
         )
@@ -67,7 +69,8 @@ def files_from_flags(
 
 
 def _parse_types(text: str) -> dict[str, type | str]:
-    from datetime import date, datetime  # both late: few commands name types
+    # These modules are imported lazily, because few commands specify types.
+    from datetime import date, datetime
     from decimal import Decimal
 
     known = {one.__name__.lower(): one for one in (int, float, Decimal, bool, date, datetime, str)}

@@ -1,4 +1,4 @@
-"""The commands that act on a job that is still on its cluster."""
+"""The commands that act on a job in a cluster: ``cancel``, ``release`` and ``fetch``."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from map_reduce.scheduling.jobs.job_failures import SCRIPT_ABSENT
 from map_reduce.session.cluster import Session
 
 CANCEL_S_MAX = 5.0
-"""How long a command waits until a job has ended or is deleted."""
+"""Maximum time that a command waits for a job to finish or to be deleted."""
 
 POLL_S = 0.05
 
@@ -62,7 +62,8 @@ def fetch_results(options: argparse.Namespace) -> int:
     by = load_function(options.by, "by") if options.by is not None else None
     style = choose_style(options)
     with plain_warnings(), _open_results(options.address, options.certs_folder, options.job) as job:
-        if options.bad_records is not None:  # first, because "| head" ends the command
+        # Save the bad records first, because `| head` can terminate the command while it prints.
+        if options.bad_records is not None:
             job.save_bad_records(options.bad_records)
         if options.output is None:
             layout = Layout() if isinstance(job, JobHandle) else Layout(("item",), None)
@@ -80,9 +81,9 @@ def _open_job(
     id_prefix: str,
     find: Callable[[Session, str], str] = find_job,
 ) -> Iterator[tuple[Session, JobPoller, JobStatus]]:
-    """Connect to a cluster, and find the job whose id begins with ``id_prefix``.
+    """Connect to a cluster, and find the job whose id starts with ``id_prefix``.
 
-    Raises NoNodeError, ClusterError, JobLostError, and ConfigError if several ids match.
+    Raises NoNodeError, ClusterError or JobLostError, or ConfigError if several ids match.
     """
     with open_cluster(address, certs) as session:
         source = JobPoller(session, find(session, id_prefix), None)
@@ -90,22 +91,24 @@ def _open_job(
 
 
 def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
-    """Cancel a job, wait until it has ended, and return a message about its end.
+    """Cancel a job, wait until it has stopped, and return a message about the outcome.
 
     Raises:
-        ClusterError: the job has not ended after 5 seconds; the message says why, if known.
+        ClusterError: the job is still running after 5 seconds. The message says why, if known.
         NoNodeError, JobLostError, ConfigError: the job was not found.
     """
     with _open_job(address, certs, id_prefix, find_job_to_cancel) as (session, source, status):
         if status.progress.phase in ENDED and status.failure != SCRIPT_ABSENT:
             return f"{_job_label(status)} had already ended: it is {status.progress.phase}"
         source.send(CancelJob(status.job_id))
-        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+        # This event is never set. Waiting on it is a sleep that Ctrl-C interrupts immediately.
+        pause = threading.Event()
         until_s = time.monotonic() + CANCEL_S_MAX
         while (left_s := until_s - time.monotonic()) > 0:
             try:
                 status = source.status(hold_s=left_s)
-            except JobLostError:  # its program has seen the end, and has released it
+            except JobLostError:
+                # The job's script has noticed the cancellation, and has already released the job.
                 return f"{_job_label(status)} is cancelled"
             if status.progress.phase in ENDED:
                 return f"{_job_label(status)} is {status.progress.phase}"
@@ -121,20 +124,22 @@ def _cancel(address: str | None, certs: Path | None, id_prefix: str) -> str:
 
 
 def _release(address: str | None, certs: Path | None, id_prefix: str) -> str:
-    """Have the cluster forget a job and delete its results; wait a moment until that is done.
+    """Ask the cluster to forget a job and delete its results, and wait briefly for confirmation.
 
-    Raises as :func:`_cancel`.
+    Raises the same errors as :func:`_cancel`.
     """
     with _open_job(address, certs, id_prefix) as (_, source, status):
         source.send(ReleaseJob(status.job_id))
-        pause = threading.Event()  # never set: a sleep that Ctrl-C ends at once
+        # This event is never set. Waiting on it is a sleep that Ctrl-C interrupts immediately.
+        pause = threading.Event()
         until_s = time.monotonic() + CANCEL_S_MAX
         while time.monotonic() < until_s:
             try:
                 source.status()
             except JobLostError:
                 return f"{_job_label(status)} was released: its data and results were deleted"
-            except ClusterError:  # some nodes are silent
+            except ClusterError:
+                # Some nodes do not respond.
                 break
             pause.wait(POLL_S)
         return (
@@ -147,10 +152,10 @@ def _release(address: str | None, certs: Path | None, id_prefix: str) -> str:
 def _open_results(
     address: str | None, certs: Path | None, id_prefix: str
 ) -> Iterator[JobHandle | PipelineHandle[Any]]:
-    """Yield the handle of a job whose results stay on the cluster after they are fetched.
+    """Yield a handle for fetching a job's results without deleting them from the cluster.
 
-    Raises as :func:`_cancel`, JobError for a loop, and ConfigError if the cluster runs another
-    minor version of Python, because results are pickled.
+    Raises the same errors as :func:`_cancel`, and JobError if the job is a loop. Results are
+    pickled, so it also raises ConfigError if the cluster runs a different minor version of Python.
     """
     with _open_job(address, certs, id_prefix) as (session, _, status):
         if status.is_loop:
@@ -169,7 +174,8 @@ def _open_results(
         job = attach_dataset(session, submitted, status) or handle_type(
             session, submitted, status.name, show_progress=None
         )
-        job.hold()  # never let go, so fetching does not delete the results
+        # This pin is never released, so fetching the results does not delete them.
+        job.hold()
         yield job
 
 

@@ -1,4 +1,4 @@
-"""Sets up the logging of a command."""
+"""Configures logging for the commands."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ TEXT_FORMAT = "%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s"
 
 
 class JsonFormatter(logging.Formatter):
-    """``{"time", "process", "level", "logger", "message", "thread"[, "error"]}``, in UTC."""
+    """Formats each log record as a JSON object, with its time in UTC.
+
+    The keys are ``time``, ``process``, ``level``, ``logger``, ``message`` and ``thread``, plus
+    ``error`` if the record has an exception.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         fields = {
@@ -33,10 +37,10 @@ class JsonFormatter(logging.Formatter):
 
 
 def set_up_logging(environ: Mapping[str, str] = os.environ) -> None:
-    """Log to standard error, as ``MR_LOG_LEVEL`` and ``MR_LOG_FORMAT`` say.
+    """Configure logging to standard error from ``MR_LOG_LEVEL`` and ``MR_LOG_FORMAT``.
 
     Raises:
-        ConfigError: one of them has an unknown value.
+        ConfigError: one of these variables has an invalid value.
     """
     level = environ.get(LEVEL_VARIABLE, "WARNING").upper()
     if not isinstance(logging.getLevelName(level), int):

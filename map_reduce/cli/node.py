@@ -16,16 +16,18 @@ from map_reduce.util import hints
 
 
 def run_node(options: argparse.Namespace) -> int:
-    """Run one node until it is stopped. Flags override the settings of the environment."""
+    """Run one node until it is stopped. Flags override the settings from the environment."""
     names = (
         *("host", "port", "certs_folder", "slots", "data_folder"),
         *("history_jobs_max", "history_days_max", "metrics_address"),
     )
     overrides = {name: value for name in names if (value := getattr(options, name)) is not None}
     with contextlib.ExitStack() as undo:
-        if hints.own_origin() == "embedded":  # neither `up` nor `cluster` has started this node
+        if hints.own_origin() == "embedded":
+            # Neither `up` nor `cluster` started this node.
             os.environ[hints.ORIGIN_VARIABLE] = "manual"
-            undo.callback(os.environ.pop, hints.ORIGIN_VARIABLE)  # the caller can go on
+            # Restore the environment afterwards, because the calling process might continue.
+            undo.callback(os.environ.pop, hints.ORIGIN_VARIABLE)
         if options.memory is not None:
             if options.memory < WORKER_MEMORY_MB_MIN:
                 raise ConfigError(
@@ -35,9 +37,8 @@ def run_node(options: argparse.Namespace) -> int:
             undo.callback(os.environ.pop, NODE_MEMORY_VARIABLE)
         show_output = None
         if options.show_output:
-            from map_reduce.client.reporting.task_output import (
-                LiveOutput,  # late: most nodes show none
-            )
+            # This is imported lazily, because most nodes do not show their workers' output.
+            from map_reduce.client.reporting.task_output import LiveOutput
 
             show_output = LiveOutput(None).show
         serve(

@@ -1,4 +1,4 @@
-"""Prints the results of a job in the shell."""
+"""Prints or saves a job's results for the commands ``run`` and ``fetch``."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ _BEYOND_ASCII = re.compile(r"[^\0-\x7f]+")
 
 
 def prepare_output(options: argparse.Namespace) -> None:
-    """Check the flags for the output before the job begins.
+    """Validate the output flags before the job starts.
 
     Raises:
-        ConfigError: there is no such format, or the number of results to print is wrong, or a flag
-            for files was given without a folder.
-        OutputError: the folder is not empty, or cannot be made.
+        ConfigError: the format is unknown, the value of ``--top`` is invalid, or a flag for saved
+            files was given without an output folder.
+        OutputError: the output folder is not empty, or cannot be created.
     """
     folder = options.output
     format = options.format
@@ -64,7 +64,8 @@ def prepare_output(options: argparse.Namespace) -> None:
             )
     if header and folder is None:
         raise ConfigError("--write-header is for saved files: add --output FOLDER --format csv")
-    check_header(header, format or "csv")  # without a format, that of the job counts
+    # Without --format, the job's own format applies, so the header cannot be rejected yet.
+    check_header(header, format or "csv")
     saving = choose_save_options(options)
     if saving != SaveOptions() and (folder is None or options.by is not None):
         raise ConfigError(
@@ -79,7 +80,7 @@ def prepare_output(options: argparse.Namespace) -> None:
 
 
 def choose_save_options(options: argparse.Namespace) -> SaveOptions:
-    """Return what the flags say about saved files. Raises ConfigError."""
+    """Return the save options that the flags specify. Raises ConfigError if they are invalid."""
     return check_save_options(
         options.mode or "error",
         options.partition_by,
@@ -94,7 +95,10 @@ def save_output(
     options: argparse.Namespace,
     by: Callable[[Any], Any] | None,
 ) -> None:
-    """Save the results as the flags say, and release the job. Raises as ``JobHandle.save``."""
+    """Save a job's results as the flags specify, and release the job.
+
+    Raises the same errors as ``JobHandle.save``.
+    """
     flags = {"header": options.write_header, "single_file": options.single_file}
     flags["mode"] = options.mode or "error"
     if isinstance(job, JobHandle):
@@ -121,11 +125,13 @@ def save_output(
 
 
 def check_bad_records_file(path: str | None) -> None:
-    """Raise OutputError before the job begins, if its bad records could not be saved there."""
+    """Raise OutputError if bad records cannot be saved at ``path``. Call this before a job
+    starts."""
     if path is None:
         return
     file = Path(path).absolute()
-    existing = next(filter(os.path.exists, (file, *file.parents)))  # missing folders are made
+    # Missing folders will be created, so check the nearest path that exists.
+    existing = next(filter(os.path.exists, (file, *file.parents)))
     if existing.is_dir() == (existing == file) or not os.access(existing, os.W_OK):
         raise OutputError(
             f"--bad-records: {path} cannot be written; choose a file in a writable folder"
@@ -134,13 +140,13 @@ def check_bad_records_file(path: str | None) -> None:
 
 @dataclass(frozen=True)
 class Printer:
-    """Prints results on standard output, as the flags say.
+    """Prints results to standard output, in the style that the flags select.
 
     Attributes:
-        style: one of the ``TABLE_STYLES``, or "json"; "" for lines without a header.
-        top: print only this many results, those with the largest values.
-        head: print only this many results, the first ones.
-        ranks_first: whether each value is a dict, of which ``top`` compares the first entry.
+        style: one of the ``TABLE_STYLES``, "json", or "" for plain lines without a header.
+        top: if set, print only this many results, choosing those with the largest values.
+        head: if set, print only this many results from the start.
+        ranks_first: whether the values are dicts, which ``top`` ranks by their first entry.
     """
 
     style: str
@@ -172,7 +178,8 @@ class Printer:
         else:
             write_results(results, out, as_json=style == "json")
 
-    @logged_warnings(raises=True)  # one warning for all batches
+    # The decorator ensures that a warning is issued only once for all batches.
+    @logged_warnings(raises=True)
     def _rank(self, pairs: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
         if not self.ranks_first:
             return largest(pairs, count)
@@ -181,7 +188,10 @@ class Printer:
 
 
 def choose_style(options: argparse.Namespace) -> str:
-    """Return the style for a :class:`Printer`. Raises ConfigError if nothing is printed."""
+    """Return the :class:`Printer` style that the flags select.
+
+    Raises ConfigError if a table style is combined with ``--output``, which prints nothing.
+    """
     style = next((name for name in ("table", "tsv", "csv", "json") if getattr(options, name)), "")
     if options.output is not None and style not in ("", "json"):
         raise ConfigError(
@@ -201,7 +211,7 @@ def _as_pair(item: Any) -> tuple[Any, Any]:
 
 @contextlib.contextmanager
 def plain_warnings() -> Iterator[None]:
-    """Write warnings as messages of the command, without a line of its code."""
+    """Print warnings as plain messages of the command, without a source location."""
 
     def write(message: Warning | str, *_: Any, **__: Any) -> None:
         print(f"map-reduce: {message}", file=sys.stderr)
@@ -212,13 +222,13 @@ def plain_warnings() -> Iterator[None]:
 
 
 def write_job_started(job: JobControl, flags: str, out: TextIO) -> None:
-    """Write the id of a job that runs on a cluster, and the command that cancels it."""
+    """Write the id of a job that has started on a cluster, and the command to cancel it."""
     cancel = f"map-reduce cancel {short_id(job.id)}{flags}"
     out.write(f"map-reduce: job {job.id} started; to cancel it: {cancel}\n")
 
 
 def write_next_steps(job: JobControl, flags: str, out: TextIO) -> None:
-    """Write what can be done if a function failed with a record or key."""
+    """Write hints on how to debug or skip a record or key on which a function failed."""
     out.write(
         f"To call the function again in a debugger: map-reduce replay {short_id(job.id)}{flags} "
         f"--pdb\n{SKIP_ADVICE}\n"
@@ -226,9 +236,10 @@ def write_next_steps(job: JobControl, flags: str, out: TextIO) -> None:
 
 
 def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
-    """Return the results with the largest values, the largest first. Equal ones are in the order of
-    their keys, if these have one. NaN comes after all numbers, and None last. At most some
-    thousands are in memory at a time.
+    """Return the ``count`` results with the largest values, in descending order.
+
+    Ties are ordered by key if the keys are comparable. NaN ranks below all numbers, and None ranks
+    last. The results are processed in batches, so only some thousands are in memory at a time.
 
     Raises:
         OutputError: two values cannot be compared.
@@ -261,16 +272,17 @@ def largest(results: Iterable[tuple[Any, Any]], count: int) -> ResultPairs:
 
 
 def warn_of_numerals(texts: list[str], flag: str, advice: str) -> None:
-    """Warn if all texts are numbers, and would have another order as such."""
-    from map_reduce.cli.text_checks import TextChecks  # late: most results are numbers
+    """Warn if all strings are numeric, and would sort differently as numbers."""
+    # This is imported lazily, because most results are numbers.
+    from map_reduce.cli.text_checks import TextChecks
 
     TextChecks(flag, "", advice).order(sorted, texts)
 
 
 def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: bool) -> None:
-    """Write a line for each key: ``key<TAB>value``, or ``[key, value]`` as JSON.
+    """Write one line per result: ``key<TAB>value``, or ``[key, value]`` as JSON.
 
-    Values that JSON cannot express are written as their ``repr``, and characters that ``out``
+    Values that JSON cannot represent are written as their ``repr``, and characters that ``out``
     cannot encode are escaped.
     """
     encode = json_encoder(repr)
@@ -283,8 +295,10 @@ def write_results(results: Iterable[tuple[Any, Any]], out: TextIO, *, as_json: b
 
 
 def write_items(items: Iterable[Any], out: TextIO, *, as_json: bool) -> None:
-    """Write a line for each item, as :func:`write_results` does. As text, the elements of a tuple
-    are separated by tabs."""
+    """Write one line per item, with the same fallbacks as :func:`write_results`.
+
+    In text mode, the elements of a tuple are separated by tabs.
+    """
     encode = json_encoder(repr)
     for item in items:
         cells = item if isinstance(item, tuple) else (item,)
@@ -317,13 +331,14 @@ def _escape(text: str, encoding: str, *, as_json: bool) -> str:
 
 
 def write_summary(job: JobControl, out: TextIO) -> None:
-    """Write what the job has reused, its counters, and the records and keys it has skipped."""
+    """Write a job's cache reuse, its counters, and the records and keys that it skipped."""
     if reuse := job.report.cache:
         out.write(f"map-reduce: cache: {reuse}\n")
     for name, count in sorted(job.counters.items()):
         out.write(f"map-reduce: {name}: {count:,}\n")
     if total := job.skipped_total:
-        out.write("map-reduce: skipped:\n")  # a warning has told their number, before any result
+        # A warning has already reported the number of skipped records, before the results.
+        out.write("map-reduce: skipped:\n")
         skipped = job.skipped
         for where, record, error in skipped:
             out.write(f"  {where}{': ' if record else ''}{record}: {error}\n")

@@ -1,7 +1,7 @@
 """Defines the command line: every command, its flags, and the function that runs it.
 
-Each such function takes the parsed options and returns the exit status. Its module is imported only
-when the command runs, so ``--help`` is quick, and no command loads what only another one needs.
+Each of these functions takes the parsed options and returns the exit status. Its module is imported
+only when the command runs, so ``--help`` is fast, and no command loads another's dependencies.
 """
 
 from __future__ import annotations
@@ -29,15 +29,18 @@ from map_reduce.system import refuse_on_windows, require_module
 from map_reduce.util.arguments import StoreOnce
 
 NODE_DAYS = 365
-"""Days that a new certificate is valid, by default."""
+"""Default validity period of a new certificate, in days."""
 
 
 DUE_DAYS = 30
-"""Days before its end when a certificate is due for renewal; nodes begin to warn later."""
+"""Number of days before expiry at which a certificate is due for renewal. Nodes warn later."""
 
 
 class _PrintVersion(argparse.Action):
-    """Unlike argparse's own action, it reads the code for its digest only if the flag is given."""
+    """The argparse action for ``--version``.
+
+    Unlike the standard action, it computes the code's digest only if the flag is given.
+    """
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
         print(f"map-reduce {describe_this_build()}")
@@ -45,7 +48,7 @@ class _PrintVersion(argparse.Action):
 
 
 def build_parser() -> Parser:
-    """Return the parser of all commands. The option ``command`` is the function to run."""
+    """Return the parser for all commands. The parsed option ``command`` is the function to run."""
     parser = Parser(
         prog="map-reduce",
         description="Run plain Python functions in parallel, on one machine or on a cluster.\n"
@@ -76,7 +79,7 @@ def _add_cache(commands: Any) -> None:
     cache = commands.add_parser("cache", help="list or clear the cache")
     cache.add_argument("--json", action="store_true", help="print JSON for programs")
     cache.set_defaults(command=command_in("cache", "list_cache"))
-    # Defaults of the action would replace the flags that stand before it.
+    # Suppress the subcommand's defaults, which would overwrite flags given before `clear`.
     clear = cache.add_subparsers(metavar="ACTION").add_parser(
         "clear", help="delete entries", argument_default=argparse.SUPPRESS
     )
@@ -94,7 +97,7 @@ def _add_cache(commands: Any) -> None:
 
 
 def _add_job_commands(commands: Any) -> None:
-    """Add the commands about the jobs of a cluster."""
+    """Add the commands that inspect and manage a cluster's jobs."""
     jobs = commands.add_parser("jobs", help="list the running and past jobs of a cluster")
     jobs.add_argument("--all", action="store_true", help="list all past jobs, not only the latest")
     jobs.add_argument("--scripts", action="store_true", help="list jobs that ran inside scripts")
@@ -141,7 +144,7 @@ def _add_job_commands(commands: Any) -> None:
 
 
 def _add_cluster_commands(commands: Any) -> None:
-    """Add the commands about clusters."""
+    """Add the commands that start, check, select and stop clusters."""
     cluster = commands.add_parser("cluster", help="run a ring of nodes on this machine")
     cluster.add_argument("--nodes", type=int, default=3, help="number of nodes (default 3)")
     cluster.add_argument("--port", type=int, default=0, help="first port (default: free ones)")
@@ -214,7 +217,7 @@ def _add_cluster_commands(commands: Any) -> None:
 
 
 def _add_node(commands: Any) -> None:
-    """Add the command that runs one node, for supervisors."""
+    """Add the command that runs a single node, which is intended for process supervisors."""
     node = commands.add_parser("node", help="run one node, until Ctrl-C")
     add = node.add_argument
     add("--host", help="address to listen on (default 127.0.0.1; MR_HOST)")
@@ -266,7 +269,8 @@ def _run_doctor(options: argparse.Namespace) -> int:
 def _run_node(options: argparse.Namespace) -> int:
     refuse_on_windows("map-reduce node")
     require_module("ssl", "map-reduce node")
-    fork_if_init_process()  # before the node's imports, whose memory both processes would use
+    # Fork before importing the node's modules, so that only one process pays for their memory.
+    fork_if_init_process()
     from map_reduce.cli.node import run_node
 
     return run_node(options)

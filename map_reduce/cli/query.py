@@ -1,9 +1,9 @@
 """Translates the flags of ``map-reduce run`` into the steps of a pipeline.
 
 The steps are always in this order: ``--where``, then ``--map`` or ``--key`` and ``--value``, then
-``--reduce``, then ``--sort``. Values that can be missing, or have to become numbers, go through
-``aggregate``. Pairs that need neither go to ``reduce_by_key``: it reads ``maps.fields`` by whole
-columns, and the steps before it are part of stored keys of the cache, so they have to stay.
+``--reduce``, then ``--sort``. Values that can be missing, or must be converted to numbers, are
+reduced with ``aggregate``. All other pairs use ``reduce_by_key``, which reads ``maps.fields`` a
+whole column at a time. The steps before it are part of stored cache keys, so they must not change.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ if TYPE_CHECKING:
 _COLUMN = r"\s*(?:-?\d+|\d+[-/]\d\d+|[^\W\d][\w .-]*)"
 _COLUMNS = re.compile(f"{_COLUMN}(?:,{_COLUMN})*")
 _CODE = re.compile(r"""\b(?:row|f|line)[\[.)]|\$\w|"|\(\)|\*\s*\d|^\s*lambda\b|(?:^|,)\s*(?:,|$)""")
-"""Finds what shows that a text with a mistake is an expression, and not the name of a column."""
+"""Pattern that identifies an invalid flag value as an expression rather than a column name."""
 
 _CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
-"""Reducers, and names in the expression of one, that take numbers if they can get them."""
+"""Reducers, and names in a reducer expression, whose values are converted to numbers if possible.
+"""
 
 _TABLES = ("csv", "excel", "parquet")
-"""The formats whose records are always rows with names."""
+"""Input formats whose records are always rows with named columns."""
 
 _COUNTING = (reducers.count, reducers.count_distinct)
 _ZERO_WITHOUT_VALUES = (*_COUNTING, reducers.sum)
@@ -48,15 +49,17 @@ Function = Callable[..., Any]
 
 
 class Query:
-    """The functions that the flags name.
+    """The functions and steps that the flags of ``map-reduce run`` specify.
 
     Attributes:
-        functions: those of ``--map``, ``--reduce``, ``--combine``, ``--sort-values`` and ``--by``.
+        functions: the functions for ``--map``, ``--reduce``, ``--combine``, ``--sort-values`` and
+            ``--by``, by role.
         layout: the columns of the results.
-        doubts: for each flag whose text is taken for a column, why it is no expression.
+        doubts: for each flag whose value was interpreted as a column name, the reason why the value
+            is not a valid expression.
 
     Raises:
-        ConfigError: the flags do not go together.
+        ConfigError: the flags conflict.
         FunctionError: a function cannot be loaded.
     """
 
@@ -93,33 +96,34 @@ class Query:
 
     @property
     def is_plain_job(self) -> bool:
-        """Whether ``map`` and ``reduce`` are all that it needs."""
+        """Whether the query needs only ``map`` and ``reduce``, and therefore no pipeline."""
         return self.has_results_of_job and not self._filters
 
     @property
     def has_results_of_job(self) -> bool:
-        """Whether it would be a plain job without ``--where``. Its files are then a job's."""
+        """Whether the query is a plain job apart from ``--where``, and so saves files like a
+        job."""
         has_functions = self._map is not None and self._reduce is not None
         return has_functions and not (self._options.total or self._has_values_as_text)
 
     @property
     def needs_all_input(self) -> bool:
-        """Whether even its first results depend on the last record."""
+        """Whether all input must be read before the first result is known."""
         return self._reduce is not None or self._options.top is not None
 
     @property
     def has_several_reducers(self) -> bool:
-        """Whether the value of each result is a dict with an entry for each of ``--reduce``."""
+        """Whether ``--reduce`` lists several reducers, so that each result's value is a dict."""
         return len(self._reducer_names) > 1
 
     @property
     def passes_records(self) -> bool:
-        """Whether no function looks at the records."""
+        """Whether the query passes records through without calling any function on them."""
         return not self._record_functions
 
     @property
     def names_columns(self) -> bool:
-        """Whether the records have to be the rows of a table."""
+        """Whether the query refers to columns by name, so that the records must be table rows."""
         return bool(self.column_names) or any(
             isinstance(function, Inline) and function.names_columns
             for function in self._record_functions
@@ -127,12 +131,12 @@ class Query:
 
     @property
     def column_names(self) -> list[str]:
-        """The names of the columns that ``fields``, ``--key`` and ``--value`` ask for."""
+        """The column names that ``fields``, ``--key`` and ``--value`` refer to."""
         return [name for part in self._record_functions for name in maps.column_names(part)]
 
     @property
     def number_fields(self) -> list[maps.Fields]:
-        """The fields that become numbers, each as a function that gives them as values."""
+        """A ``fields`` map for each field that the query converts to a number."""
         gives_value = self._map if self._gives_items else self._value
         is_converted = self._convert is not None
         columns: list[Any] = [
@@ -153,7 +157,7 @@ class Query:
 
     @property
     def splits_lines(self) -> bool:
-        """Whether a function takes fields by their numbers."""
+        """Whether any function splits records into fields."""
         return any(
             isinstance(function, maps.Fields)
             or (isinstance(function, Inline) and not function.names.isdisjoint(("f", "NF")))
@@ -161,7 +165,7 @@ class Query:
         )
 
     def results_of_no_records(self) -> list[Any]:
-        """Return what an empty input gives: as in SQL, a total is there even then."""
+        """Return the results for an empty input. As in SQL, a total still produces one row."""
         if self._reduce is None or not self._is_total:
             return []
         totals = {
@@ -171,15 +175,17 @@ class Query:
         return [(steps.NO_KEY, totals.get("", totals))]
 
     def apply(self, records: Pipeline[Any], limits: Mapping[str, Any]) -> Pipeline[Any]:
-        """Return the pipeline of the results.
+        """Append the query's steps to ``records``, and return the resulting pipeline.
 
         Args:
-            limits: ``concurrency``, ``rate`` and ``retry``, for ``--map``, or else for ``--where``.
+            limits: ``concurrency``, ``rate`` and ``retry``. They apply to ``--map`` if it is given,
+                and otherwise to ``--where``.
         """
         if any(limit is not None for limit in limits.values()):
             for paid in [self._map] if self._map else self._filters:
                 if isinstance(paid, Inline):
-                    paid.corrected_in = ""  # paid answers outlast a correction
+                    # Keep the cache key unchanged, so that results of paid calls remain usable.
+                    paid.corrected_in = ""
         for function in self._filters:
             records = records.filter(function, **({} if self._map else limits))
         items = self._select(records) if self._map is None else self._apply_map(records, limits)
@@ -192,7 +198,10 @@ class Query:
         return self._sort(items) if self._options.sort else items
 
     def _sort(self, items: Pipeline[Any]) -> Pipeline[Any]:
-        """Sort fields that are numerals as numbers. The keys of a map function are as in a job."""
+        """Sort the items, ordering numeric fields by value.
+
+        Keys that a map function returns are sorted in the same way as in a job.
+        """
         of_pairs = self.layout.value_names is not None
         function = self._map or self._key or self._value
         has_fields = self._gives_items if self._map else function is not None
@@ -207,7 +216,7 @@ class Query:
 
     @property
     def _gives_items(self) -> bool:
-        """Whether ``--map`` is an expression of the record, and not ``map(key, record)``."""
+        """Whether ``--map`` takes only the record, rather than being a ``map(key, record)``."""
         return isinstance(self._map, Inline) and len(self._map.parameters) < 2
 
     @property
@@ -220,7 +229,7 @@ class Query:
 
     @property
     def _text_reducer(self) -> str:
-        """The first reducer whose result depends on how values are written, such as ``last``."""
+        """Name of the first reducer that depends on the values' original text, such as ``last``."""
         for name, part in self._reducers.items():
             if part not in (None, *_COUNTING) and not (_calculates(part) or _compares(part)):
                 return name or self._options.reduce
@@ -250,14 +259,16 @@ class Query:
         return items.map(steps.counted_pair if only_counts else steps.summed_pair)
 
     def _apply_reducers(self, pairs: Pipeline[Any]) -> Pipeline[Any]:
-        """Reduce the pairs. Counts, and reducers that need numbers, get no missing values."""
+        """Reduce the pairs. Counting and numeric reducers do not receive missing values."""
         combine = self.functions.get("combine")
         are_texts = self._has_values_as_text
         counts = (self._map or self._value) and any(r in _COUNTING for r in self._reducers.values())
-        if combine or not (are_texts and (self._convert or counts)):  # aggregate takes no combiner
+        # aggregate() does not accept a combiner.
+        if combine or not (are_texts and (self._convert or counts)):
             pairs = self._read_values(pairs) if are_texts and self._convert else pairs
             return pairs.reduce_by_key(self.functions["reduce"], combine)
-        from map_reduce.reducers.figures import FigureWithNone  # late: plain jobs do not need it
+        # This is imported lazily, because plain jobs do not need it.
+        from map_reduce.reducers.figures import FigureWithNone
 
         figures: dict[str, Any] = {
             f"--reduce {name or self._options.reduce}": (
@@ -270,14 +281,14 @@ class Query:
         return rows.aggregate(0, **figures).map(partial(steps.row_as_pair, tuple(self._reducers)))
 
     def _read_values(self, pairs: Pipeline[Any], **options: bool) -> Pipeline[Any]:
-        """Convert the values, and count the missing ones."""
+        """Add a step that converts the pairs' values to numbers, and counts missing values."""
         column = f" in {shortened(repr(self._options.value), 60)}" if self._value else ""
         counter = steps.WITHOUT_VALUE + column
         with_number = steps.WithNumber(self._convert, counter, self._text_reducer, **options)
         return pairs.flat_map(with_number)
 
     def _check_rankings(self, field: int | str, notation: Notation) -> None:
-        """Let reducers such as ``max`` warn if they rank the numbers in this field as text."""
+        """Wrap reducers such as ``max``, so that they warn if they compare numbers as strings."""
         advice = f"To compare numbers, write number={field!r} instead of value={field!r}"
         checks = TextChecks(f"--map {self._options.map!r}", notation.decimal or "", advice)
         wrapped = {
@@ -287,11 +298,12 @@ class Query:
         }
         if wrapped:
             checked: Any = wrapped.get("") or reducers.as_reducer({**self._reducers, **wrapped})
-            checked.unchecked = self._reduce  # for the keys of the cache
+            # Cache keys are derived from the original reducer.
+            checked.unchecked = self._reduce
             self.functions["reduce"] = checked
 
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
-        """Apply ``--key`` and ``--value``."""
+        """Add the steps that extract ``--key`` and ``--value`` from the records."""
         key, value = self._key, self._value
         if key is None and value is None:
             if self._reduce is None:
@@ -311,10 +323,11 @@ class Query:
         return records.flat_map(steps.KeyAndValue(_half(key, 0), value and _half(value, 1)))
 
     def _load_columns(self, text: str | None, flag: str, has_rows: bool = False) -> Function | None:
-        """Return the function for names or numbers of columns, or for an expression.
+        """Return the function for a flag that contains column names, positions or an expression.
 
-        A name such as ``line`` is a column where it cannot have its meaning in expressions. So is a
-        text such as ``Price (EUR)``, which is no valid expression.
+        A reserved name such as ``line`` refers to a column wherever its meaning in expressions
+        cannot apply. A value such as ``Price (EUR)``, which is not a valid expression, also refers
+        to a column.
         """
         if text is None:
             return None
@@ -333,7 +346,8 @@ class Query:
         if "row" in first_words and (self._options.input_format or named_format) in _TABLES:
             is_column |= self.needs_all_input if flag == "key" else bool(self._convert)
         if not (is_column or first_words.isdisjoint(RECORD_NAMES)):
-            with suppress(FunctionError):  # such as "line,station" or "row number"
+            # Values such as "line,station" or "row number" fail to load, and are column names.
+            with suppress(FunctionError):
                 return load_record_function(text, flag, self._notation)
         columns = [int(name) if re.fullmatch(r"-?\d+", name) else name for name in names]
         if flag == "key":
@@ -352,7 +366,7 @@ class Query:
         return maps.fields(key, self._notation.separator, value=value)
 
     def _choose_conversion(self) -> Function | None:
-        """Return the function that makes a value a number, if a reducer or --top needs that."""
+        """Return the function that converts values to numbers, if a reducer or --top needs it."""
         parts = [*self._reducers.values()]
         if any(map(_calculates, parts)):
             return self._notation.to_number
@@ -414,7 +428,7 @@ def _compares(reducer: Any) -> bool:
 
 
 def _half(function: Any, half: int) -> Function:
-    """Return a function that gives the keys (0) or the values (1) of a record."""
+    """Return a function that extracts a record's keys (``half`` is 0) or values (``half`` is 1)."""
     if isinstance(function, maps.Fields):
         return steps.HalfOfPairs(function, half)
     return steps.ItemsOf(function, keeps_none=half == 0)

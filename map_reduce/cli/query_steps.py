@@ -1,4 +1,4 @@
-"""The functions that ``map-reduce run`` puts between those of the user. They run in workers."""
+"""Helper functions that ``map-reduce run`` inserts between the user's. They run in workers."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from map_reduce.reducers.batching import as_list, in_batches
 from map_reduce.util.user_warnings import warn
 
 NO_KEY = ()
-"""The key of a total: it has no columns."""
+"""The key of a total over all records. It is empty, so it adds no columns to the output."""
 
 WITHOUT_VALUE = "rows without a value"
 
 _NOT_AVAILABLE = re.compile(r"(?i)\s*(?:[-.?*]+|#?n[/.]a\.?)\s*")
-"""Matches what people write in place of a number, if it is no word."""
+"""Pattern for placeholders of a missing number that are not words, such as ``-`` or ``n/a``."""
 
 _NUMERAL = {mark: re.compile(rf"\s*[-+]?(?!0\d)\d+(?:[{mark}]\d+)?\s*") for mark in ".,"}
 
 
 @dataclass(frozen=True)
 class WithRecordKey:
-    """Calls ``map(key, record)`` with the key that a job would give it."""
+    """Calls ``map(key, record)`` with the key that a job would pass: a path or a record number."""
 
     function: Callable[[Any, Any], Any]
     key_is_path: bool
 
     @property
     def name(self) -> str | None:
-        """What messages call its step."""
+        """The name of the step in messages."""
         return getattr(self.function, "__name__", None)
 
     def __call__(self, record: Any) -> Any:
@@ -45,7 +45,7 @@ class WithRecordKey:
 
 
 class AwaitedWithRecordKey(WithRecordKey):
-    """The same for an ``async def`` function."""
+    """A :class:`WithRecordKey` for an ``async def`` function."""
 
     async def __call__(self, record: Any) -> Any:
         result = super().__call__(record)
@@ -54,11 +54,14 @@ class AwaitedWithRecordKey(WithRecordKey):
 
 @dataclass(frozen=True)
 class ItemsOf:
-    """Gives the items of an expression: none for None, and several for a list or an iterator."""
+    """Calls a function on a record, and returns the result as a sequence of items.
+
+    None produces no items, and a list or an iterator produces its elements.
+    """
 
     function: Callable[[Any], Any]
     keeps_none: bool = False
-    """Whether None is an item too, as it is among keys."""
+    """Whether None also counts as an item, as it does for keys."""
 
     @property
     def name(self) -> str:
@@ -74,7 +77,7 @@ class ItemsOf:
 
 @dataclass(frozen=True)
 class KeyAndValue:
-    """Gives the pair of ``--key`` and ``--value``, which are both functions of the record."""
+    """Builds a record's ``(key, value)`` pairs from the ``--key`` and ``--value`` functions."""
 
     key: Callable[[Any], Any]
     value: Callable[[Any], Any] | None
@@ -86,7 +89,8 @@ class KeyAndValue:
 
 @dataclass(frozen=True)
 class HalfOfPairs:
-    """Gives the keys (0) or the values (1) of a ready-made map function's pairs."""
+    """Extracts the keys (``half`` is 0) or the values (``half`` is 1) from a built-in map's
+    pairs."""
 
     function: Callable[[Any, Any], Any]
     half: int
@@ -96,14 +100,14 @@ class HalfOfPairs:
 
 
 def counted_pair(item: Any) -> tuple[Any, Any]:
-    """Return an item as a pair. A single value is a key."""
+    """Convert an item to a ``(key, value)`` pair. A single value becomes a key with the value 1."""
     if isinstance(item, tuple) and len(item) > 1:
         return (item[0] if len(item) == 2 else item[:-1]), item[-1]
     return item, 1
 
 
 def summed_pair(item: Any) -> tuple[Any, Any]:
-    """Return an item as a pair. A single value belongs to the total."""
+    """Convert an item to a ``(key, value)`` pair. A single value is added to the total."""
     return counted_pair(item) if isinstance(item, tuple) and len(item) > 1 else (NO_KEY, item)
 
 
@@ -113,12 +117,12 @@ def in_total(value: Any) -> tuple[Any, Any]:
 
 
 def counted_in_total(record: Any) -> tuple[Any, int]:
-    """Return the pair that counts a record."""
+    """Return the pair that adds one to the total count of records."""
     return NO_KEY, 1
 
 
 def without_key(pair: Any) -> tuple[Any, Any]:
-    """Return the pair that adds this pair's value to the total."""
+    """Replace a pair's key with ``NO_KEY``, so that its value is added to the total."""
     _, value = pair
     return NO_KEY, value
 
@@ -135,14 +139,16 @@ def value_of(pair: Any) -> Any:
 
 @dataclass(frozen=True)
 class NumeralsInOrder:
-    """The key of ``--sort``: numerals are in the order of their values, where "1" is among texts.
+    """The sort key for ``--sort``, which orders numeric strings by their value.
 
-    So codes such as ``007`` stay text, and the months ``01`` to ``09`` come before ``10``.
-    A numeral becomes another text, so that other texts need no wrapping, and sort at full speed.
+    Numeric strings sort together, at the position of "1" among the other strings. Codes such as
+    ``007`` therefore sort as text, and the months ``01`` to ``09`` come before ``10``. A numeric
+    string is mapped to another string, so that all other strings need no wrapper and sort at full
+    speed.
 
     Attributes:
         mark: the decimal mark.
-        of_pairs: whether the items are pairs, of which only the key counts.
+        of_pairs: whether the items are pairs, which are sorted by key only.
     """
 
     mark: str
@@ -157,23 +163,27 @@ class NumeralsInOrder:
         if not _NUMERAL[self.mark].fullmatch(key):
             return key
         (bits,) = struct.unpack("q", struct.pack("d", float(key.replace(",", "."))))
-        place = ~bits if bits < 0 else bits + (1 << 63)  # it grows with the float
-        return f"1\0{place:016x}{len(key):04x}{key}"  # long ids can be the same float
+        # Map the float's bits to an unsigned integer with the same ordering.
+        place = ~bits if bits < 0 else bits + (1 << 63)
+        # Append the string itself, because different long ids can round to the same float.
+        return f"1\0{place:016x}{len(key):04x}{key}"
 
 
 @dataclass(frozen=True)
 class WithNumber:
-    """Gives a pair with its value converted, or nothing if the value is missing.
+    """Converts a pair's value to a number, and drops the pair if the value is missing.
 
     Attributes:
-        counter_name: of the counter of missing values.
-        text_reducer: a reducer that would get the unchanged values if it were alone.
-        for_aggregate: whether a third element has what counts get: the unchanged value, or None.
-        keeps_missing: whether only counts skip a missing value.
+        counter_name: the name of the counter for missing values.
+        text_reducer: the name of a reducer that would receive unconverted values if used alone.
+        for_aggregate: whether to append a third element for counting reducers: the unconverted
+            value, or None if it is missing.
+        keeps_missing: whether to keep pairs with a missing value, so that only counts skip them.
     """
 
     convert: Callable[[Any], Any] | None
-    counter_name: str = WITHOUT_VALUE  # stored pickles can lack all fields but the first
+    # These fields need defaults, because stored pickles might contain only the first field.
+    counter_name: str = WITHOUT_VALUE
     text_reducer: str = ""
     for_aggregate: bool = False
     keeps_missing: bool = False
@@ -204,13 +214,14 @@ class WithNumber:
 
 
 def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
-    """Return a row of ``aggregate`` as the result of a job. A single reducer has the name ""."""
+    """Convert a row from ``aggregate`` to a ``(key, value)`` pair. A sole reducer is named ""."""
     key, *figures = row.values()
     return key, figures[0] if names == ("",) else dict(zip(names, figures, strict=True))
 
 
 class RankingOfTexts(Reducer):
-    """``max`` or a similar reducer, which warns if numbers would be in another order."""
+    """Wraps a reducer such as ``max``, and warns if its strings would rank differently as
+    numbers."""
 
     def __init__(self, ranking: Reducer, checks: TextChecks) -> None:
         super().__init__(ranking.name)

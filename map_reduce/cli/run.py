@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from map_reduce.client.pipeline.pipeline import Pipeline
 
 KEYS_CHECKED = 1000
-"""If this many keys of a sorted job are numerals, the command warns of their order."""
+"""Number of sorted keys that are checked, to warn if numbers were sorted as strings."""
 
 
 def run_job(options: argparse.Namespace) -> int:
@@ -71,7 +71,8 @@ def run_job(options: argparse.Namespace) -> int:
                 "a shell command gets all records of a task, so --concurrency, --rate, "
                 "--calls-max, --retry and --retry-on do not work with it; remove them, or use --map"
             )
-        from map_reduce.mrjob.streaming import run_commands  # late: few runs need it
+        # This is imported lazily, because few runs need it.
+        from map_reduce.mrjob.streaming import run_commands
 
         run_commands(options)
         return 0
@@ -113,9 +114,8 @@ def run_job(options: argparse.Namespace) -> int:
         if query.is_plain_job:
             job = _start_job(server, files, query, options, job_options)
             return _follow(server, job, query, printer, options)
-        from map_reduce.client.pipeline.sources import (
-            ReadOnce,  # late: plain jobs need no pipelines
-        )
+        # This is imported lazily, because plain jobs do not need pipelines.
+        from map_reduce.client.pipeline.sources import ReadOnce
 
         query = with_decimal_mark(server._session, options, query, files)
         source: Any = ReadOnce(files)
@@ -127,7 +127,7 @@ def run_job(options: argparse.Namespace) -> int:
 
 
 def _is_preview(options: argparse.Namespace, query: Query) -> bool:
-    """Return whether only the beginning of the input is needed. Reports need a whole job."""
+    """Return whether reading only the start of the input is enough. Reports need a full job."""
     wants_report = options.bad_records or options.profile or options.dashboard
     return options.head is not None and not (query.needs_all_input or wants_report)
 
@@ -203,7 +203,7 @@ def _start_pipeline(
 
 
 def _find_columns(results: Pipeline[Any], query: Query) -> Schema:
-    """Return the columns that the flags name, or else those of the input's rows."""
+    """Return the output schema: the columns that the flags name, or else the input's columns."""
     from map_reduce.client.pipeline.planning.known_columns import find_schema
 
     if query.layout.value_names is None and query.layout.names == ("line",):
@@ -239,7 +239,8 @@ def _follow(
     if not server.is_embedded:
         write_job_started(job, flags, sys.stderr)
     try:
-        if options.bad_records is not None:  # first, because "| head" ends the command
+        # Save the bad records first, because `| head` can terminate the command while it prints.
+        if options.bad_records is not None:
             job.save_bad_records(options.bad_records)
         if options.output is None:
             results = iter(job.stream())
@@ -260,7 +261,8 @@ def _follow(
     if options.profile:
         print(job.explain(), file=sys.stderr)
     if options.head is not None:
-        job.release()  # the other results were not read
+        # The remaining results were not read, so the job must be released explicitly.
+        job.release()
     return 0
 
 

@@ -35,7 +35,7 @@ names in Python expressions:
 
 
 def add_run_command(commands: Any) -> argparse.ArgumentParser:
-    """Add the command with all its flags, and return its parser."""
+    """Add the ``run`` command with all its flags, and return its parser."""
     run: argparse.ArgumentParser = commands.add_parser(
         "run",
         help="filter, group and reduce files, and print the results",

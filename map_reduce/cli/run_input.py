@@ -1,4 +1,4 @@
-"""Decides whether ``map-reduce run`` reads lines or rows, and how their fields are written."""
+"""Decides whether ``map-reduce run`` reads lines or rows, and how their fields are parsed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from map_reduce.util.written_numbers import UNKNOWN
 
 
 def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
-    """Return the query of the flags, with ``--separator`` between the fields of lines."""
+    """Build the query from the flags. If the records are lines, ``--separator`` splits fields."""
     has_lines = options.input_format in (None, "lines") and options.separator is not None
     separator = options.separator.replace("\\t", "\t") if has_lines else None
     if options.decimal not in (None, ".", ","):
@@ -30,14 +30,14 @@ def load_query(options: argparse.Namespace, recognised: str = UNKNOWN) -> Query:
 def with_decimal_mark(
     session: Session, options: argparse.Namespace, query: Query, files: Any
 ) -> Query:
-    """Return the query with the decimal mark that a sample shows for its numbers."""
+    """Detect the decimal mark in a sample of the input, and return a query that uses it."""
     if options.decimal or not (columns := query.number_fields):
         return query
-    from map_reduce.client.inputs.inference.samples import (
-        recognise_mark,  # late: few jobs need it
-    )
+    # This is imported lazily, because few jobs need it.
+    from map_reduce.client.inputs.inference.samples import recognise_mark
 
-    with no_warnings():  # the job lists the files again
+    # The job lists the files again, and would repeat any warnings.
+    with no_warnings():
         described = describe_input(files, skip_unreadable=options.on_bad_record != "fail")
     assert isinstance(described, FileInput)
     mark = recognise_mark(session, described, columns)
@@ -45,14 +45,13 @@ def with_decimal_mark(
 
 
 def choose_input(options: argparse.Namespace, query: Query) -> Any:
-    """Return the input. Raises ConfigError if a flag does not belong to its format."""
+    """Return the query's input. Raises ConfigError if a flag does not apply to the input format."""
     paths = ["/dev/stdin" if path == "-" else path for path in options.files]
     flags = {name: getattr(options, name) for name in INPUT_FLAGS}
     format = options.input_format or ("lines" if options.types is None else "csv")
     if options.input_format is None and (query.names_columns or _shows_table(options, query)):
-        from map_reduce.client.inputs.inference.tables import (
-            as_table,  # late: lines do not need it
-        )
+        # This is imported lazily, because reading lines does not need it.
+        from map_reduce.client.inputs.inference.tables import as_table
 
         files = files_from_flags(format, paths, options.encoding, {"members": options.members})
         table = as_table(files, query.column_names)
@@ -60,17 +59,19 @@ def choose_input(options: argparse.Namespace, query: Query) -> Any:
         formats = {kind: name for name, kind in INPUT_FORMATS.items() if name != "lines"}
         if given <= {"members"}:
             return table
-        if given.isdisjoint(("sheet", "array")):  # these two imply their formats
+        # --sheet and --array already imply a format.
+        if given.isdisjoint(("sheet", "array")):
             format = formats.get(type(table), "csv")
     elif format == "lines" and query.splits_lines:
         flags["separator"] = None
     if format != "csv" and not query.passes_records:
-        flags["decimal"] = None  # the query has it
+        # The query applies the decimal mark itself.
+        flags["decimal"] = None
     return files_from_flags(format, paths, options.encoding, flags)
 
 
 def _shows_table(options: argparse.Namespace, query: Query) -> bool:
-    """Return whether the records are only printed or counted, and lines would not do for that."""
+    """Return whether a query that only prints or counts records must read rows instead of lines."""
     if not query.passes_records:
         return False
     wants_rows = options.table or options.tsv or options.csv or options.json or options.format

@@ -4,27 +4,27 @@
 #   map-reduce slurm-script >slurm.sh
 #   sbatch --nodes=4 --cpus-per-task=16 --mem=64G slurm.sh python word_count.py
 #
-# Each host gets one node, with a worker for each processor that Slurm has granted there. The workers share
-# the granted memory, have the job's variables, and print to the job's output. ServerInterface() and
-# map-reduce find the cluster in your program, which runs on the first host. The job ends with the program,
-# and with its status.
+# Each host runs one node, with a worker for each processor that Slurm has granted there. The workers share
+# the granted memory, inherit the job's environment, and print to the job's output. Your program runs on the
+# first host, where ServerInterface() and map-reduce find the cluster. The job finishes when the program
+# exits, with the same exit status.
 #
-# The cache is kept in MR_CACHE_FOLDER, or else in ~/.cache/map-reduce. So if Slurm ends a run that has
-# Options(cache=True), the same sbatch goes on with it, on any number of hosts.
+# The cache is stored in MR_CACHE_FOLDER, or else in ~/.cache/map-reduce. So if Slurm terminates a run that
+# uses Options(cache=True), the same sbatch command resumes it, on any number of hosts.
 #
-# map-reduce and cryptography must be in the same folder on all hosts, as in an environment below your
-# home folder. Activate it before you submit the job. Settings that you export (MR_...) win over those here.
+# map-reduce and cryptography must be in the same folder on all hosts, for example in an environment in your
+# home folder. Activate it before you submit the job. Settings that you export (MR_...) override those here.
 #SBATCH --job-name=map-reduce
 #SBATCH --ntasks-per-node=1
 #SBATCH --no-kill
 set -euo pipefail
 
-# With these variables, srun would give a node the processors of one task, and not all of its host. It would
-# also look for all GPUs of the job on some of its hosts.
+# These variables would make srun give a node the processors of one task instead of the whole host. They would
+# also make it look for all of the job's GPUs on a subset of the hosts.
 TASK_VARIABLES=(SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_GPUS)
-SURVEYS_MAX=32 # how many hosts are asked at a time
-PATIENCE_S=20 # how long the other hosts wait for a slow one
-PROLOG_S_MAX=600 # the same if most hosts are slow, as when Slurm runs its prolog before their first step
+SURVEYS_MAX=32 # maximum number of hosts to query concurrently
+PATIENCE_S=20 # time to wait for a slow host
+PROLOG_S_MAX=600 # time to wait if most hosts are slow, for example while Slurm runs its prolog
 
 say() {
     printf 'slurm.sh: %s\n' "$*" >&2
@@ -43,8 +43,8 @@ ip() {
     PATH=$PATH:/usr/sbin:/sbin command ip "$@"
 }
 
-# Call a function of this script once on each of some hosts. This process becomes srun.
-# Arguments: the names of the hosts with commas between them, the function, its arguments.
+# Replace this process with an srun that calls a function of this script once on each given host.
+# Arguments: the comma-separated host names, the function, and the function's arguments.
 become_srun() {
     local commas=${1//[^,]/}
     local name count=$((${#commas} + 1)) code="set -euo pipefail; $(declare -f say look_up ip "$2")"
@@ -57,8 +57,8 @@ become_srun() {
         bash -c "$code; $2 \"\$@\"" node "${@:3}"
 }
 
-# On a host: print its number, whether it can write to a file, and its address according to MR_HOST.
-# Arguments: the number, the file.
+# Print this host's number, whether it can write to a file, and its address according to MR_HOST.
+# Arguments: the host's number, and the file.
 describe_host() {
     local can_write=no address= wanted=${MR_HOST:-}
     [ ! -w "$2" ] || can_write=yes
@@ -67,14 +67,14 @@ describe_host() {
         address=$(ip -o -4 addr show dev "$wanted" 2>/dev/null |
             sed -n '1s/.* inet \([0-9.]*\).*/\1/p') || true
         if [ -z "$address" ] && address=$(look_up "$wanted") && [[ $address != 127.* ]]; then
-            # It can belong to another host, such as the one from which the job was submitted.
+            # The address might belong to another host, such as the one from which the job was submitted.
             [[ $address != 0.0.0.0 && $(ip route get "$address") = local* ]] || address=
         fi
     fi
     echo "host $1 $can_write $address"
 }
 
-# Print the descriptions of the hosts that answer in time. Each host has its own srun, because Slurm aborts
+# Print the descriptions of the hosts that respond in time. Each host has its own srun, because Slurm aborts
 # a whole step if the slurmd of one host is dead. Argument: the file for describe_host.
 describe_hosts() {
     local number line count=0 patience_s=$PROLOG_S_MAX
@@ -90,8 +90,8 @@ describe_hosts() {
     )
 }
 
-# Fill `addresses` with where the hosts reach each other, by the number of the host. A host that cannot be
-# used has none. Have the ring keep its cache in the user's cache folder, if all other hosts can write to that.
+# Fill `addresses`, indexed by host number, with the addresses at which the hosts reach each other. Unusable
+# hosts are omitted. If all hosts can write to the user's cache folder, make it the ring's shared cache.
 survey_hosts() {
     local cache probe= is_shared=yes answers known word number can_write address given
     cache=${MR_SHARED_CACHE_FOLDER-${MR_CACHE_FOLDER:-${XDG_CACHE_HOME:-~/.cache}/map-reduce}}
@@ -120,7 +120,7 @@ survey_hosts() {
     done <<<"$answers"
     rm -f "$probe"
 
-    # Many hosts know their own name as an address that the others can't use.
+    # Many hosts resolve their own name to a loopback address, which the other hosts cannot use.
     if [ ${#addresses[@]} -gt 1 ] && [[ ${addresses[0]:-} = 127.* ]]; then
         addresses[0]=$(ip route get "${addresses[*]: -1}" | sed -n 's/.* src \([^ ]*\).*/\1/p')
     fi
@@ -133,8 +133,8 @@ survey_hosts() {
     fi
 }
 
-# On each host: run a node until it is told to stop. Standard input is the authority for its certificate.
-# Arguments: NAME=ADDRESS for each host that is used.
+# Run a node on this host until it is stopped. Standard input provides the authority that issues its certificate.
+# Arguments: NAME=ADDRESS for each usable host.
 run_node() {
     local host own flags=()
     for host; do
@@ -149,7 +149,7 @@ run_node() {
     export MR_SLOTS=${MR_SLOTS:-$SLURM_CPUS_ON_NODE}
     local memory_mb=${SLURM_MEM_PER_NODE:-$((${SLURM_MEM_PER_CPU:-0} * SLURM_CPUS_ON_NODE))}
     if [ "$memory_mb" -gt 0 ] && [ -z "${MR_WORKER_MEMORY_MB_MAX:-}" ]; then
-        local needed_mb=$((512 + 128 * MR_SLOTS)) # the least with which a node and its workers can run
+        local needed_mb=$((512 + 128 * MR_SLOTS)) # minimum memory for a node and its workers
         flags+=(--memory $((memory_mb > needed_mb ? memory_mb : needed_mb)))
     fi
     # This node belongs to this job alone, so its workers get the user's secrets too.
@@ -160,7 +160,7 @@ run_node() {
     while kill -0 "$node" 2>/dev/null; do wait "$node" || true; done
 }
 
-# Wait for the ring, and write the cluster file. Of three or more hosts, a majority is enough once it stops growing.
+# Wait for the ring, and write the cluster file. With three or more hosts, a majority suffices once it stops growing.
 await_ring() {
     local use=(map-reduce use "${seeds[@]}" --certs "$folder/certs/client") count=0 before
     [ ${#hosts[@]} -ge 3 ] || exec "${use[@]}" --nodes ${#seeds[@]}
@@ -181,7 +181,7 @@ await_ring() {
         say "only $count of ${#hosts[@]} hosts have started their node, so the program begins on these"
 }
 
-# Stop the nodes, and what else runs in the background.
+# Stop the nodes and all other background processes.
 end() {
     local seed
     for seed in "${seeds[@]}"; do
@@ -190,7 +190,8 @@ end() {
             break
         fi
     done
-    # The nodes store their last answers, also after Slurm's SIGTERM. One outside the ring would never end.
+    # Let the nodes store their last call results, even after Slurm's SIGTERM. The wait needs a timeout, because a
+    # node outside the ring would never exit.
     timeout $PATIENCE_S tail --pid="$nodes" --sleep-interval=0.1 -f /dev/null 2>/dev/null || true
     kill $(jobs -p) 2>/dev/null || true
     wait
@@ -202,9 +203,11 @@ end() {
 command -v map-reduce >/dev/null ||
     fail "map-reduce is not in PATH; activate its environment before you submit the job"
 
-export MR_PORT=${MR_PORT:-$((20000 + SLURM_JOB_ID % 10000))} # other jobs can be on the same hosts
+# The port depends on the job id, because other jobs can run on the same hosts.
+export MR_PORT=${MR_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
 export MR_CLUSTER_ID=slurm-$SLURM_JOB_ID MAP_REDUCE_ORIGIN=slurm
-export MR_HANDOVER_S_MAX=${MR_HANDOVER_S_MAX:-0} # all nodes end together
+# All nodes stop together, so they do not hand over their data.
+export MR_HANDOVER_S_MAX=${MR_HANDOVER_S_MAX:-0}
 unset MR_CERTS_FOLDER MAP_REDUCE_ADDRESS
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 hosts_min=$((${#hosts[@]} / 2 + 1))
@@ -223,12 +226,14 @@ trap end EXIT
 map-reduce certs init --folder "$folder/certs" >/dev/null
 tar -c -C "$folder/certs" . >"$folder/authority"
 map-reduce certs issue --client client --folder "$folder/certs" >/dev/null
-map-reduce certs issue node --host localhost --folder "$folder/certs" >/dev/null # stops the ring
+# This certificate is used only to stop the ring.
+map-reduce certs issue node --host localhost --folder "$folder/certs" >/dev/null
 
 become_srun "$used" run_node "${named[@]}" <"$folder/authority" &
 nodes=$!
 export MAP_REDUCE_CLUSTER_FILE=$folder/cluster.json
 (SECONDS=0 && await_ring) >&2 &
-wait -n # for the ring, or for all nodes to have failed
+# Wait until the ring is ready, or all nodes have failed.
+wait -n
 kill -0 "$nodes" 2>/dev/null || fail "no node has started; the reasons are above"
 "$@"

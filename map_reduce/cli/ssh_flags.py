@@ -1,4 +1,4 @@
-"""Reads the flags that say how ssh is called."""
+"""Reads the flags that control how ssh is invoked."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from map_reduce.errors import ConfigError
 
 
 def read_ssh_flags(options: argparse.Namespace) -> dict[str, Any]:
-    """Return ``ssh`` and ``ssh_config``, as far as they were given. Raises ConfigError."""
+    """Return the ``ssh`` and ``ssh_config`` options that were given. Raises ConfigError."""
     changes: dict[str, Any] = {}
     if options.ssh is not None:
         try:

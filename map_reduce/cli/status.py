@@ -45,8 +45,11 @@ def _reported_health(status: ClusterStatus) -> ClusterHealth:
 
 
 def status_json(status: ClusterStatus, health: ClusterHealth | None = None) -> str:
-    """``{"cluster_id", "nodes": [{"address", "pid", "id", …}], "jobs": […], "silent": […]}``,
-    and ``"health"`` if it is given."""
+    """Format a cluster's status as JSON.
+
+    The layout is ``{"cluster_id", "nodes": [{"address", "pid", "id", …}], "jobs": […], "silent":
+    […]}``, plus ``"health"`` if that argument is given.
+    """
     return json.dumps(
         {
             "cluster_id": status.cluster_id,
@@ -100,7 +103,7 @@ def _job(node: NodeStatus, job: JobLine) -> dict[str, Any]:
 
 
 def status_text(status: ClusterStatus, health: ClusterHealth | None = None) -> str:
-    """Return the problems, tables for people, and what the size of the ring means for safety."""
+    """Format a cluster's problems, tables of its nodes and jobs, and a warning if it is small."""
     size = len(status.nodes)
     lines = [f"{format_cluster(status.cluster_id)}: {size} node{'s' if size != 1 else ''}", ""]
     width = address_column_width([*(node.member for node in status.nodes), *status.silent])

@@ -1,4 +1,4 @@
-"""Names the columns of results, and prints them as an aligned table, TSV or CSV."""
+"""Assigns column names to results, and formats them as an aligned table, TSV or CSV."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ _TSV_ESCAPES = str.maketrans({"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\
 
 @dataclass(frozen=True)
 class Layout:
-    """What the command line says about the columns of the results.
+    """The columns of the results, as derived from the command line.
 
     Attributes:
-        names: of the key's columns, or of all columns if the results are not pairs.
-        value_names: of the value's columns; None if the results are not pairs.
-        is_flat: whether each column is a field of its own in a pipe too.
+        names: the names of the key's columns, or of all columns if the results are not pairs.
+        value_names: the names of the value's columns, or None if the results are not pairs.
+        is_flat: whether each column is a separate field even if the output is piped.
     """
 
     names: tuple[str, ...] = ()
@@ -48,7 +48,7 @@ class Layout:
     is_flat: bool = False
 
     def to_row(self, item: Any) -> dict[str, Any]:
-        """Return the cells of a result by the names of their columns."""
+        """Convert a result to a dict that maps column names to cells."""
         if self.value_names is None:
             columns, cells = _split_named(item, "column", "column", self.names)
         else:
@@ -59,34 +59,38 @@ class Layout:
         return dict(zip(_names(columns), cells, strict=True))
 
     def to_line(self, item: Any) -> str:
-        """Return a result as text: a record as it is, a row as JSON, other cells between tabs."""
+        """Format a result as a line: a record unchanged, a row as JSON, or else cells with tabs."""
         if self.value_names is None and not isinstance(item, tuple):
             return cell_text(item)
         return "\t".join(in_one_line(cell_text(cell)) for cell in self.to_row(item).values())
 
     def without_empty_key(self, item: Any) -> Any:
-        """Return the value of a total, and any other result as it is."""
+        """Return only the value if the result is a total, and otherwise the unchanged result."""
         is_total = self.value_names is not None and type(item[0]) is tuple and not item[0]
         return item[1] if is_total else item
 
     def converter(self, format: str) -> Callable[[Any], Any]:
-        """Return the function that makes an item for files of this format from a result."""
+        """Return the function that converts a result into an item to save in the given format."""
         row = look_up_format(format)
         if row.kind != "text":
             return self.to_row
         return self.to_line if row.takes_only_lines else self.without_empty_key
 
     def header(self) -> list[str]:
-        """Return the names of the columns if there are no results."""
+        """Return the column names to use if there are no results."""
         columns = _given("key", self.names) + _given("value", self.value_names or ())
         return _names(columns)
 
 
 def _split_named(value: Any, side: str, name: str, names: tuple[str, ...]) -> ResultRow:
-    """Split a value. Unless it has fields, its cells get these names if there is one for each."""
+    """Split a value into columns and cells.
+
+    A value without named fields uses ``names`` if there is exactly one name per cell.
+    """
     if (fields := fields_of(value)) is None:
         cells = _flatten(value)
-    else:  # unlike a file, a printed table accepts fields with the same text, such as 1 and "1"
+    else:
+        # Unlike a file, a printed table accepts fields whose names look equal, such as 1 and "1".
         names = tuple(map(str, fields))
         cells = [*fields.values()]
     if len(cells) == len(names):
@@ -111,14 +115,14 @@ def _flatten(value: Any) -> list[Any]:
 
 
 def in_one_line(text: str) -> str:
-    """Return a text with its line ends escaped."""
+    """Escape the line breaks in a string."""
     return text.replace("\n", "\\n").replace("\r", "\\r")
 
 
 def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[str]:
-    """Yield the header and a line for each item, in one of the :data:`TABLE_STYLES`.
+    """Yield the header and one line per item, in one of the :data:`TABLE_STYLES`.
 
-    The last item can add a column, or widen one. So the rows wait in a temporary file.
+    Even the last item can add or widen a column, so the rows are buffered in a temporary file.
     """
     formulas = _FormulaGuard()
     to_text = {"table": readable_text, "csv": formulas.protect}.get(style, cell_text)
@@ -146,7 +150,7 @@ def format_table(items: Iterable[Any], layout: Layout, style: str) -> Iterator[s
 
 
 def _in_one_spelling(items: Iterable[Any]) -> Iterator[Any]:
-    """Give the rows of files that spell their names differently the names that came first."""
+    """Rename columns that differ only in spelling between files to the first spelling seen."""
     known: dict[str, None] = {}
     for item in items:
         if type(item) is AnySpellingRow and not item.keys() <= known.keys():
@@ -162,7 +166,8 @@ def _begin_table(
 ) -> tuple[str, Callable[[list[str]], str]]:
     """Return the header, and the function that joins the cells of a row."""
     if style.startswith("csv"):
-        from map_reduce.execution.reduce.csv_files import begin_csv  # late: few runs print CSV
+        # This is imported lazily, because few runs print CSV.
+        from map_reduce.execution.reduce.csv_files import begin_csv
 
         header, format_row = begin_csv([*columns], style)
         return header[:-1], lambda texts: format_row(texts or [""])[:-1]
@@ -176,7 +181,7 @@ def _begin_table(
 
 
 class _FormulaGuard:
-    """Protects the cells that a spreadsheet would run as formulas, and tells the user of them."""
+    """Escapes cells that a spreadsheet would execute as formulas, and reports them to the user."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -192,7 +197,7 @@ class _FormulaGuard:
         return protected
 
     def report(self, names: Iterable[str]) -> None:
-        """Say on standard error how many cells were changed, with those of this header."""
+        """Print the number of escaped cells to standard error, including those in the header."""
         for name in names:
             self.protect(name)
         if self._count:

@@ -1,6 +1,7 @@
-"""Warns if an expression treats numbers as text, as Python does in ``"10" + "2"``.
+"""Warns if an expression treats numbers as strings, as Python does in ``"10" + "2"``.
 
-Each check gives Python's result. A comparison warns only if numbers would give another one.
+Each check returns Python's usual result. A comparison warns only if comparing the operands as
+numbers would give a different result.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from map_reduce.util.user_warnings import warn
 from map_reduce.util.written_numbers import NULL_TEXTS, read_both_ways
 
 MISSING = NULL_TEXTS | {"-"}
-"""What tables and logs have in place of a number."""
+"""Strings that tables and logs use for a missing number."""
 
 ZERO_PADDED = re.compile(r"\s*0\d")
-"""Matches a text such as ``007``, which is more probably a code than an amount."""
+"""Pattern for a zero-padded string such as ``007``, which is probably a code, not an amount."""
 
 _OPERATORS: dict[str, Callable[[Any, Any], Any]] = {
     "Eq": operator.eq,
@@ -36,12 +37,12 @@ _MAY_BE_NUMBER = re.compile(r"\D{0,6}\d[\d.,'\u2019\s]*(?:[eE][-+]?\d+)?\D{0,6}"
 
 @dataclass(frozen=True)
 class TextChecks:
-    """The operations of an expression that depend on whether their operands are text.
+    """Evaluates an expression's operations, and warns if they treat numbers as strings.
 
     Attributes:
-        where: the flag with its expression.
-        mark: the decimal mark, if it is known.
-        advice: what the warning says to write.
+        where: the flag and its expression, for use in warnings.
+        mark: the decimal mark, or "" if it is unknown.
+        advice: the fix that the warning suggests.
     """
 
     where: str
@@ -60,10 +61,10 @@ class TextChecks:
         return result
 
     def compare(self, name: str, left: Any, right: Any, is_quoted: bool) -> Any:
-        """Compare with the operator that has this name in :mod:`ast`.
+        """Compare two values with the operator that is called ``name`` in :mod:`ast`.
 
         Args:
-            is_quoted: whether one side is written in quotes, and so asks for an exact text.
+            is_quoted: whether one operand is a string literal, which implies an exact string match.
         """
         result = _OPERATORS[name](left, right)
         if type(left) is str:
@@ -83,7 +84,8 @@ class TextChecks:
         return result
 
     def order(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Call ``min``, ``max`` or ``sorted``, without ``key=``."""
+        """Call ``min``, ``max`` or ``sorted`` without ``key=``, and warn if numbers are
+        misordered."""
         if len(arguments) == 1:
             arguments = (list(arguments[0]),)
         result = function(*arguments, **keywords)
@@ -97,7 +99,7 @@ class TextChecks:
         return result
 
     def _readings(self, values: Sequence[Any]) -> Iterator[list[Any]]:
-        """Yield the values as numbers, for each decimal mark with which all of them are numbers."""
+        """Yield the values as numbers, once for each decimal mark under which they all parse."""
         readings: list[Any] = []
         for value in values:
             if type(value) is str and _MAY_BE_NUMBER.fullmatch(value):

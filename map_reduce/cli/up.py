@@ -23,8 +23,9 @@ from map_reduce.util.user_folders import ADDRESS_VARIABLE
 
 
 def run_up(options: argparse.Namespace) -> int:
-    """Set up the cluster, or bring it up to date."""
-    from map_reduce.cli.ssh_setup import up  # late: it needs an extra, but `down` does not
+    """Set up a cluster over ssh, or update an existing one."""
+    # This is imported lazily, because it needs an optional dependency that `down` does not.
+    from map_reduce.cli.ssh_setup import up
 
     given = [*map(parse_host, options.names), *_read_hosts(options.hosts)]
     flags = options.python, options.init
@@ -79,8 +80,9 @@ def _read_hosts(path: Path | None) -> list[SshHost]:
 
 
 def _read_common_flags(options: argparse.Namespace) -> dict[str, Any]:
-    """Check the flags of both commands, and return what they change in the deployment."""
-    if not options.wait >= 0:  # nan, too
+    """Validate the flags that ``up`` and ``down`` share, and return the deployment's changes."""
+    # The negated comparison also rejects NaN.
+    if not options.wait >= 0:
         raise ConfigError(f"--wait must be at least 0 seconds, got {options.wait:g}")
     return read_ssh_flags(options)
 

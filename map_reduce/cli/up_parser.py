@@ -12,7 +12,7 @@ WAIT_S = 180.0
 
 
 def add_up_and_down(commands: Any) -> None:
-    """Add the commands that set up a cluster over ssh, and take it down."""
+    """Add the commands that set up and shut down a cluster over ssh."""
     up = commands.add_parser(
         "up",
         help="set up a cluster over ssh, or repair, extend or upgrade it",

@@ -1,4 +1,4 @@
-"""The command ``map-reduce use``, which chooses the cluster of this machine."""
+"""The command ``map-reduce use``, which selects this machine's default cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class _Ring(NamedTuple):
 
 
 def choose_cluster(options: argparse.Namespace) -> int:
-    """Write the cluster file, or with ``--forget`` remove it."""
+    """Write the cluster file, or remove it if ``--forget`` is given."""
     if options.forget:
         print(_forget(options.source))
     elif not options.addresses:
@@ -65,11 +65,13 @@ def _remember(
     nodes: int | None,
     source: str,
 ) -> str:
-    """Write the cluster file. With ``nodes``, first wait until the ring is whole and has that size.
+    """Write the cluster file, and return a message for the user.
+
+    If ``nodes`` is given, first wait until the ring is complete and has that many nodes.
 
     Raises:
-        NoNodeError: no node answers.
-        ClusterError: the ring is not whole after 90 s; the message says why.
+        NoNodeError: no node responds.
+        ClusterError: the ring is still incomplete after 90 s. The message says why.
         ConfigError: the certificates or an address cannot be used.
     """
     entries = [Address.parse(text) for text in addresses]
@@ -92,7 +94,10 @@ def _remember(
 
 
 def _await_ring(ask: Callable[[float], _Ring]) -> _Ring:
-    """Call ``ask`` with the deadline until it returns a ring. Raises as :func:`_remember`."""
+    """Call ``query`` with the deadline repeatedly, until it returns a ring.
+
+    Raises the same errors as :func:`_remember`.
+    """
     until_s = time.monotonic() + COMPLETE_S_MAX
     problem = ClusterError("its nodes are too slow to answer")
     while time.monotonic() < until_s:
@@ -101,7 +106,8 @@ def _await_ring(ask: Callable[[float], _Ring]) -> _Ring:
         except ClusterError as error:
             if isinstance(error, NoNodeError) and error.ssh_problems and error.untrusted:
                 raise
-            if time.monotonic() < until_s:  # a later error only says that the try was cut short
+            # An error after the deadline only means that the attempt was aborted.
+            if time.monotonic() < until_s:
                 problem = error
         time.sleep(RING_POLL_S)
     if isinstance(problem, NoNodeError):
@@ -116,8 +122,10 @@ def _ask_ring(
     nodes: int | None,
     until_s: float | None,
 ) -> _Ring:
-    """Connect and list the members once. At ``until_s`` the transport is closed, which makes all
-    remaining requests fail at once."""
+    """Connect to the ring, and list its members once.
+
+    At ``until_s`` the transport is closed, which makes all remaining requests fail immediately.
+    """
     tunnel = None if route is None else Tunnel(route, entries)
     transport = PyroTransport(identity, dialer=tunnel)
     with ExitStack() as closers:
@@ -135,11 +143,13 @@ def _ask_ring(
 
 
 def _list_members(session: Session, nodes: int | None) -> Sequence[Member]:
-    """Return the ring's members. With ``nodes``, each of them has answered itself: what a single
-    node knows of the ring can be older.
+    """Return the ring's members.
+
+    If ``nodes`` is given, every member is queried directly, because a single node's view of the
+    ring can be out of date.
 
     Raises:
-        ClusterError: the ring is not whole, or does not have ``nodes`` nodes.
+        ClusterError: the ring is incomplete, or does not have ``nodes`` nodes.
     """
     members = session.members()
     if nodes is None:
@@ -153,7 +163,7 @@ def _list_members(session: Session, nodes: int | None) -> Sequence[Member]:
 
 
 def _forget(source: str) -> str:
-    """Remove the cluster file; with a ``source``, only if that source wrote it."""
+    """Remove the cluster file. If ``source`` is given, do so only if that source wrote the file."""
     path = cluster_file_path()
     content = read_cluster_file(path)
     if content is None or (source and content.source != source):

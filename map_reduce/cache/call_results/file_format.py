@@ -1,9 +1,9 @@
-"""Defines the format of an answer file.
+"""Defines the format of a result file, which stores cached call results.
 
     index │ row │ row │ …
 
-The name of the file has the size of the index. Rows are read one by one, so the index and each row
-end with a CRC-32 of their own. A row does not depend on its file, so a merge just copies it.
+The file's name contains the size of the index. Rows are read individually, so the index and each
+row end with their own CRC-32. A row does not depend on its file, so a merge can copy it unchanged.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from map_reduce.execution.calls.journal import JournalRow, make_answer_id
 from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decoder
 
 try:
-    from isal.isal_zlib import crc32  # several times as fast
+    # This implementation is several times faster than zlib's.
+    from isal.isal_zlib import crc32
 except ImportError:
     from zlib import crc32
 
 CHECKSUM_BYTES = 4
 
 _CRC_RESIDUE = 0x2144DF1C
-"""The CRC-32 of any bytes that end with their own, in little-endian order."""
+"""The CRC-32 of any data that ends with its own CRC-32 in little-endian byte order."""
 
 _PRIME_64 = 2**64 - 59
 _PRIME_32 = 2**32 - 5
@@ -35,12 +36,15 @@ _NUMBER_MAX = 2**32 - 1
 _COLUMN_TYPES = "QIQII"
 
 NEEDS_ORIGIN = _PRIME_32
-"""Takes the place of the item hash if only an item from the same origin can use the answer."""
+"""Placeholder for the item hash of a result that is valid only for items of the same origin."""
 
 
 class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An answer in a file. The order of these fields is a format. ``token_set`` is the id of the
-    tokens with which it was pickled."""
+    """A call result as it is stored in a result file.
+
+    The order of the fields is part of the file format. ``token_set`` is the id of the tokens with
+    which the result was pickled.
+    """
 
     digest: bytes
     origin: bytes
@@ -52,7 +56,7 @@ class AnswerRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class IndexRow(NamedTuple):
-    """What an index says about a row. ``number`` is the position of its item in its run."""
+    """The index entry of one row. ``number`` is the position of the row's item in its run."""
 
     origin_hash: int
     item_hash: int
@@ -62,8 +66,11 @@ class IndexRow(NamedTuple):
 
 
 class FileIndex(NamedTuple):
-    """The index of a file: an array for each field of :class:`IndexRow`, the offset of each row,
-    and the token sets by their ids."""
+    """The index of a result file.
+
+    It contains an array for each field of :class:`IndexRow`, the offset of each row, and the token
+    sets by id.
+    """
 
     origin_hashes: array[int]
     item_hashes: array[int]
@@ -89,12 +96,15 @@ _decode_row = msgpack_decoder(AnswerRow).decode
 
 
 def hash_origin(digest: bytes, origin: bytes) -> int:
-    """Return a 64-bit hash of an item and its origin. Both are digests, so a remainder suffices."""
+    """Return a 64-bit hash of an item and its origin.
+
+    Both arguments are already digests, so the remainder of a division is sufficient.
+    """
     return int.from_bytes(digest + origin, "big") % _PRIME_64
 
 
 def hash_item(digest: bytes) -> int:
-    """Return a 32-bit hash of an item."""
+    """Return a 32-bit hash of an item's digest."""
     return int.from_bytes(digest, "big") % _PRIME_32
 
 
@@ -104,7 +114,7 @@ def identify_tokens(tokens: ObjectTokens) -> int:
 
 
 def describe_row(row: JournalRow, answer_id: int, size_bytes: int) -> IndexRow:
-    """Return what an index says about a successful call."""
+    """Return the index entry for a successful call."""
     return IndexRow(
         hash_origin(row.digest, row.origin),
         NEEDS_ORIGIN if row.needs_origin else hash_item(row.digest),
@@ -115,8 +125,10 @@ def describe_row(row: JournalRow, answer_id: int, size_bytes: int) -> IndexRow:
 
 
 def to_row(row: JournalRow, answer_id: int, token_set: int) -> AnswerRow:
-    """Return the part of a successful call that later runs use. Printed lines are left out, since
-    they often contain secrets."""
+    """Convert a successful call's journal row to the row that is stored in a result file.
+
+    Printed output is omitted, since it often contains secrets.
+    """
     return AnswerRow(
         row.digest, row.origin, answer_id, row.pickled, row.counters, row.needs_origin, token_set
     )
@@ -127,7 +139,7 @@ def encode_row(row: AnswerRow) -> bytes:
 
 
 def decode_row(data: bytes | memoryview) -> AnswerRow | None:
-    """Return a row, or None if it is damaged."""
+    """Decode a row of a result file. Return None if the row is damaged."""
     try:
         return _decode_row(data[:-CHECKSUM_BYTES]) if is_intact(data) else None
     except NOT_DECODABLE:
@@ -135,18 +147,21 @@ def decode_row(data: bytes | memoryview) -> AnswerRow | None:
 
 
 def is_intact(data: bytes | memoryview) -> bool:
-    """Whether a row or an index matches its checksum. Zeros, which a crash can leave, do not."""
+    """Return whether an encoded row or index matches its checksum.
+
+    Zero-filled data, which a crash can leave behind, does not match.
+    """
     return crc32(data) == _CRC_RESIDUE and len(data) > CHECKSUM_BYTES
 
 
 def encode_index(rows: Sequence[IndexRow], token_sets: Mapping[int, ObjectTokens]) -> bytes:
-    """Return the index for rows that follow it in this order."""
+    """Encode a result file's index. The rows must follow the index in the given order."""
     columns = [_swap_if_big_endian(column).tobytes() for column in to_columns(rows)]
     return _add_checksum(_encode((columns, token_sets)))
 
 
 def decode_index(data: bytes) -> FileIndex | None:
-    """Return an index, or None if it is damaged."""
+    """Decode a result file's index. Return None if the index is damaged."""
     if not is_intact(data):
         return None
     try:
@@ -159,7 +174,7 @@ def decode_index(data: bytes) -> FileIndex | None:
 
 
 def to_columns(rows: Sequence[IndexRow]) -> list[array[int]]:
-    """Return the first fields of a :class:`FileIndex`."""
+    """Transpose index entries into the column arrays that start a :class:`FileIndex`."""
     return [array(kind, [row[at] for row in rows]) for at, kind in enumerate(_COLUMN_TYPES)]
 
 

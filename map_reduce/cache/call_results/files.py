@@ -1,4 +1,4 @@
-"""Lists, reads and writes the files that hold the answers of one function."""
+"""Lists, reads and writes the files that store the cached call results of one function."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from map_reduce.system.files import discard_file
 FILE_BYTES_MAX = 16 << 20
 
 FILES_IN_LIMIT_MIN = 16
-"""At least this many files fit into the cache, so that it can lose its answers part by part."""
+"""Minimum number of result files that fit in the cache, so that eviction can be gradual."""
 
 INDEXES_AT_ONCE = 64
 
@@ -33,30 +33,30 @@ INDEX_ROW_BYTES = 28
 
 
 class AnswerFile(NamedTuple):
-    """An answer file, or a journal of an earlier release."""
+    """A cache entry with call results: a result file, or a journal from an earlier release."""
 
     entry: CacheEntry
     journal: JournalDecoder | None = None
 
     def decode(self, data: bytes | memoryview, answer_id: int) -> AnswerRow | None:
-        """Return one of the file's rows, or None if it is damaged."""
+        """Decode one of the file's rows. Return None if the row is damaged."""
         return decode_row(data) if self.journal is None else self.journal.decode(data, answer_id)
 
 
 def choose_file_bytes_max(store: CacheStore) -> int:
-    """Return the size that a file exceeds only if it has a single answer."""
+    """Return the maximum size of a result file. A file with a single result can be larger."""
     return min(FILE_BYTES_MAX, store.limit_bytes() // FILES_IN_LIMIT_MIN)
 
 
 def list_files(store: CacheStore, key: str) -> list[CacheEntry]:
-    """Return the answer files and journals under a key."""
+    """Return the result files and journals that are stored under a cache key."""
     return [entry for entry in store.find([key]).get(key, ()) if holds_answers(entry.name)]
 
 
 def read_indexes(
     store: CacheStore, entries: Sequence[CacheEntry]
 ) -> Iterator[tuple[AnswerFile, FileIndex | None]]:
-    """Yield each file that can be read, with its index. That is None if it is damaged."""
+    """Yield each readable file with its index, or with None if the index is damaged."""
     for start in range(0, len(entries), INDEXES_AT_ONCE):
         ranges = {}
         for entry in entries[start : start + INDEXES_AT_ONCE]:
@@ -67,6 +67,7 @@ def read_indexes(
                 yield AnswerFile(entry, decoder), index
         for entry, [data] in store.read_ranges(ranges).items():
             if (index := decode_index(data)) is None:
+                # Another copy of the file might be intact.
                 if not (again := store.read_ranges({entry: ranges[entry]}, best_copy=True)):
                     continue
                 index = decode_index(again[entry][0])
@@ -74,7 +75,7 @@ def read_indexes(
 
 
 class FileBuilder:
-    """Collects encoded rows for a new answer file."""
+    """Collects encoded rows for a new result file."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -94,10 +95,11 @@ class FileBuilder:
         self.size_bytes += INDEX_ROW_BYTES + len(data)
 
     def write(self, scratch: Path) -> tuple[Path, int]:
-        """Write the file into a folder. Returns its path and the size of its index.
+        """Write the file into the folder ``scratch``, and return its path and the size of its
+        index.
 
         Raises:
-            OSError: it cannot be written.
+            OSError: the file cannot be written.
         """
         index = encode_index(self._index, self._token_sets)
         scratch.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,7 @@
-"""Keeps the index of all answers of a function in memory, in 52 bytes for each answer.
+"""An in-memory index of all cached call results of a function, which uses 52 bytes per result.
 
-A *slot* is the position of an answer in the arrays. An answer that is in two files has two slots.
+A *slot* is the position of a result in the index's arrays. A result that is stored in two files has
+two slots.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from map_reduce.messages.call_cache import AnswerKey
 NO_SLOT = -1
 
 LARGE_GROUP = 16
-"""The order of this many equal items is remembered, so that they are not sorted at each lookup."""
+"""Minimum number of equal items for which the sorted order is cached between lookups."""
 
 
 class _HashTable:
-    """Finds the slots that have a hash. The slots of a bucket form a linked list."""
+    """A hash table that maps hash values to slots. The slots in a bucket form a linked list."""
 
     def __init__(self, hashes: array[int], left_out: int = -1) -> None:
         self.hashes = hashes
@@ -50,11 +51,11 @@ class _HashTable:
 
 
 class AnswerIndex:
-    """Selects answers by their keys, and knows where they are. Not thread-safe.
+    """Maps lookup keys to call results, and results to their locations in files. Not thread-safe.
 
     Attributes:
-        files: those that the index refers to.
-        file_numbers, offsets, sizes: the place of each slot. A lost answer has the size 0.
+        files: the files that the index refers to.
+        file_numbers, offsets, sizes: the location of each slot's row. A lost result has size 0.
     """
 
     def __init__(self, indexes: Iterable[tuple[AnswerFile, FileIndex]]) -> None:
@@ -77,12 +78,16 @@ class AnswerIndex:
             origin_hashes += index.origin_hashes
             self._item_hashes += index.item_hashes
         self._by_origin = _HashTable(origin_hashes)
-        self._by_item: _HashTable | None = None  # an unchanged input never needs it
+        # This table is built lazily, because an unchanged input never needs it.
+        self._by_item: _HashTable | None = None
         self._origin_groups: dict[int, array[int]] = {}
         self._item_groups: dict[int, array[int]] = {}
 
     def _add_file(self, file: AnswerFile, index: FileIndex) -> int:
-        """Return the file's number. It can be known, since the parts of a merge go one by one."""
+        """Add a file to the index if it is new, and return the file's number.
+
+        The file can already be known, because a merge deletes its input files one at a time.
+        """
         if file.entry not in self._numbers_by_entry:
             self._numbers_by_entry[file.entry] = len(self.files)
             self.files.append(file)
@@ -90,8 +95,10 @@ class AnswerIndex:
         return self._numbers_by_entry[file.entry]
 
     def select(self, key: AnswerKey) -> int:
-        """Return the slot of the answer for a key, or ``NO_SLOT``. Hashes can collide, so the
-        caller compares the row with the key."""
+        """Return the slot of the result that a key selects, or ``NO_SLOT``.
+
+        Hashes can collide, so the caller must compare the row with the key.
+        """
         value = hash_origin(key.digest, key.origin)
         slots: Sequence[int] | None = self._origin_groups.get(value)
         if slots is None:
@@ -115,7 +122,7 @@ class AnswerIndex:
     def _put_in_order(
         self, slots: Sequence[int], value: int, groups: dict[int, array[int]]
     ) -> Sequence[int]:
-        """Return one slot for each answer that is not lost, in the order of their ranks."""
+        """Return the slots sorted by rank, without duplicates and lost results."""
         if not slots:
             return slots
         by_id = {self.ids[at]: at for at in sorted(slots, key=self._rank) if self.sizes[at]}
@@ -125,10 +132,12 @@ class AnswerIndex:
         return in_order
 
     def _rank(self, slot: int) -> tuple[bool, int, bool, int]:
-        """Return a sort key that no merge changes, and that keeps equal items in their order."""
-        # An item is not called if a journal has its answer. So if an answer file has one too, that
-        # is the older one, and a release that reads only journals has repeated the call. But
-        # answers that need their origin serve one item each, so both kinds can complete each other.
+        """Return a slot's sort key, which is stable across merges and keeps equal items in
+        order."""
+        # The function is not called for an item whose result is in a journal. So if a result file
+        # also has a result for the item, that result is the older one, and a release that reads
+        # only journals has repeated the call. However, results that depend on their origin each
+        # serve a single item, so the two kinds of file can complement each other.
         is_in_journal = self.files[self.file_numbers[slot]].journal is not None
         is_last_choice = is_in_journal and self._item_hashes[slot] != NEEDS_ORIGIN
         return is_last_choice, self._numbers[slot], is_in_journal, self.ids[slot]
@@ -140,12 +149,12 @@ class AnswerIndex:
         return NO_SLOT
 
     def list_slots(self, file_numbers: Collection[int]) -> list[int]:
-        """Return the slots of the answers in some files, except lost ones."""
+        """Return the slots of the results in the given files, excluding lost results."""
         numbered = enumerate(self.file_numbers)
         return [at for at, number in numbered if number in file_numbers and self.sizes[at]]
 
     def drop(self, slots: Iterable[int]) -> None:
-        """Note that the rows in these slots are lost."""
+        """Mark the rows in the given slots as lost."""
         for slot in slots:
             self.sizes[slot] = 0
         self._origin_groups.clear()
@@ -154,7 +163,7 @@ class AnswerIndex:
     def relocate(
         self, slots: Iterable[int], indexes: Iterable[tuple[AnswerFile, FileIndex]]
     ) -> None:
-        """Point slots to the rows with the same ids in other files, and drop those without one."""
+        """Point slots to the rows with the same ids in other files, and drop unmatched slots."""
         missing: dict[int, int] = {}
         duplicates = []
         for slot in slots:

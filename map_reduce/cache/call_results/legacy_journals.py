@@ -1,8 +1,8 @@
-"""Reads the journals in which versions 0.3 to 0.5 have stored answers in the cache.
+"""Reads the journals in which releases 0.3 to 0.5 cached call results.
 
-A journal is one MessagePack array with the tokens and the rows. It has no index, so one is made
-from its contents. After that, its rows are read by range like those of an answer file.
-It is never rewritten, so its release can go on using the same cache.
+A journal is a single MessagePack array that contains the tokens and the rows. It has no index, so
+an index is built from its contents. Its rows are then read by byte range, like the rows of a result
+file. A journal is never rewritten, so the release that wrote it can continue to use the same cache.
 """
 
 from __future__ import annotations
@@ -28,21 +28,25 @@ from map_reduce.messages.base import NOT_DECODABLE, ObjectTokens, msgpack_decode
 
 
 class UndecodedJournal(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a journal, with rows that are not decoded yet."""
+    """The contents of a journal, with its rows still encoded."""
 
     tokens: ObjectTokens
     rows: list[msgspec.Raw]
 
 
 class JournalDecoder(NamedTuple):
-    """Decodes the rows of one journal. They have no checksums, and a range can come from a damaged
-    copy. So ``checksums`` has, in ascending order, those of the rows in the intact journal."""
+    """Decodes the rows of one journal.
+
+    Journal rows have no checksums, and a byte range can come from a damaged copy. Rows are
+    therefore verified against ``checksums``, the sorted checksums of the rows in the intact
+    journal.
+    """
 
     token_set: int
     checksums: array[int]
 
     def decode(self, data: bytes | memoryview, answer_id: int) -> AnswerRow | None:
-        """Return a row, or None if it is damaged."""
+        """Decode a row of the journal. Return None if the row is damaged."""
         checksum = crc32(data)
         if self.checksums[bisect_right(self.checksums, checksum) - 1] != checksum:
             return None
@@ -50,14 +54,15 @@ class JournalDecoder(NamedTuple):
 
 
 def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | None:
-    """Return a journal's decoder and an index of its successful calls; None if it is damaged."""
+    """Return a journal's decoder and an index of its successful calls, or None if it is damaged."""
     try:
         journal = msgpack_decoder(UndecodedJournal).decode(data)
         rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
     except NOT_DECODABLE:
         return None
     sizes = [*map(len, journal.rows)]
-    offsets = accumulate(sizes, initial=len(data) - sum(sizes))  # the rows end the file
+    # The rows are at the end of the file.
+    offsets = accumulate(sizes, initial=len(data) - sum(sizes))
     in_order = sorted(zip(rows, offsets, sizes, strict=False), key=lambda one: one[0].number)
     described = []
     kept_offsets = array("I")

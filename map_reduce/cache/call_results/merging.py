@@ -1,7 +1,8 @@
-"""Merges small answer files into larger ones. The journals of earlier releases stay as they are.
+"""Merges small result files into larger ones. Journals from earlier releases are never merged.
 
-Any process can merge at any time, without a lock. The merged file is on disk before its parts are
-deleted, so an interruption or a second merger can only leave duplicates, which readers ignore.
+Any process can merge at any time, without a lock. The merged file is synced to disk before the
+input files are deleted, so an interruption or a concurrent merge can only leave duplicates, which
+readers ignore.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from map_reduce.messages.entry_names import AnswerFileName, answer_age, has_answ
 log = logging.getLogger("map_reduce.cache.answers.merging")
 
 FAN_IN = 16
-"""This many files of one tier are merged. Each tier has that many times the rows of the last."""
+"""Number of files in a tier that triggers a merge, and the ratio of row counts between tiers."""
 
 FINAL_ROWS, FINAL_BYTES = 1024, 1 << 20
-"""A file with this many rows and bytes is not worth writing again."""
+"""Number of rows and bytes at which a result file is no longer worth merging."""
 
 PARTS_MAX = 2048
 
@@ -31,14 +32,14 @@ _Rows = list[tuple[IndexRow, memoryview]]
 
 
 class Merger:
-    """Merges files of one key. It raises no error if the cache is full or out of reach."""
+    """Merges the result files of one cache key. A full or unreachable cache is not an error."""
 
     def __init__(self, store: CacheStore, scratch: Path) -> None:
         self._store = store
         self._scratch = scratch
 
     def merge_tiers(self, entries: Sequence[CacheEntry]) -> int:
-        """Merge each tier that has at least ``FAN_IN`` files. Returns the number of merges."""
+        """Merge each tier that has at least ``FAN_IN`` files, and return the number of merges."""
         bytes_max = choose_file_bytes_max(self._store)
         tiers: defaultdict[int | None, list[CacheEntry]] = defaultdict(list)
         for entry in entries:
@@ -54,19 +55,20 @@ class Merger:
             if len(batch) > 1
         ]
         merges = 0
+        # Stop at the first failure, which means a read-only cache or a concurrent merge.
         while merges < len(batches) and self.merge(batches[merges]):
-            merges += 1  # a failure means a read-only cache, or another merger at work
+            merges += 1
         return merges
 
     def _divide_by_label(self, entries: Sequence[CacheEntry]) -> Iterable[list[CacheEntry]]:
-        """Keep the files of jobs with different names apart: people clear the cache by name."""
+        """Group files by job name, because users can clear the cache by name."""
         by_label: defaultdict[str, list[CacheEntry]] = defaultdict(list)
         for entry, label in self._store.read_labels(entries).items():
             by_label[label].append(entry)
         return by_label.values()
 
     def merge(self, entries: Sequence[CacheEntry]) -> bool:
-        """Replace files by one with their intact answers. Returns whether that has worked."""
+        """Replace files with a single file of their intact results. Return True on success."""
         builder = FileBuilder()
         ids = set()
         parts = []
@@ -92,13 +94,14 @@ class Merger:
             min(map(answer_age, names)),
             len(builder),
             index_bytes,
-            derive_key(*names)[:16],  # in the order of the rows, so equal names mean equal bytes
+            # The names are in row order, so equal file names imply equal contents.
+            derive_key(*names)[:16],
             any(map(has_answers_of_0_3, names)),
         )
         return self._store.replace(parts, str(name), path)
 
     def _read_rows(self, entry: CacheEntry, index: FileIndex) -> _Rows | None:
-        """Return the intact rows of a file; None if it is gone."""
+        """Return the intact rows of a file, or None if the file no longer exists."""
         rows: _Rows = []
         ranges = {entry: [(0, entry.size_bytes)]}
         for best_copy in (False, True):
@@ -116,9 +119,10 @@ class Merger:
 
 
 def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
-    """Return the tier of a file, or None if it is not to be merged."""
+    """Return a file's merge tier, or None if the file must not be merged."""
     if (name := AnswerFileName.parse(entry.name)) is None:
-        return None  # a journal, which its release can still be using
+        # This is a journal, and the release that wrote it might still be using it.
+        return None
     size_bytes = entry.size_bytes
     if 2 * size_bytes > bytes_max or (name.rows >= FINAL_ROWS and size_bytes >= FINAL_BYTES):
         return None
@@ -130,7 +134,7 @@ def _find_tier(entry: CacheEntry, bytes_max: int) -> int | None:
 
 
 def _pack(entries: Iterable[CacheEntry], bytes_max: int) -> Iterator[list[CacheEntry]]:
-    """Divide files into batches that each fit into one file. The oldest stay together."""
+    """Group files, from oldest to newest, into batches that each fit in one merged file."""
     batch: list[CacheEntry] = []
     size_bytes = 0
     for entry in sorted(entries, key=lambda entry: answer_age(entry.name)):

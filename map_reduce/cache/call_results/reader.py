@@ -1,4 +1,4 @@
-"""Finds the stored answers of one function by their keys, and reads only those."""
+"""Looks up a function's cached call results by key, and reads only the matching rows."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ from map_reduce.messages.call_cache import AnswerKey, StoredAnswer
 FOUND_BYTES_MAX = 8 << 20
 
 LISTINGS_MAX = 8
-"""A listing can miss both a merged file and its parts. So the key is listed until nothing new
-appears, but at most this often, since other processes can keep adding files."""
+"""Maximum number of times that a reader lists the files of a cache key.
+
+A listing during a merge can miss both the merged file and its input files, so the reader lists the
+key until no new file appears. The limit is needed because other processes can keep adding files.
+"""
 
 READS_MAX = 8
-"""An item is called again if its answer still cannot be read after this many attempts."""
+"""Maximum number of attempts to read a cached result before the call is repeated instead."""
 
 
 class AnswerReader:
-    """The answers that were stored under a key when the reader was first used.
-    Later ones are not found, so the equal items of a run do not take each other's answers.
+    """Reads the call results that were stored under a cache key before the reader's first use.
 
-    It writes nothing, and is safe to use from many threads.
+    Results that are stored later are not found, so that equal items in one run do not receive each
+    other's results. The reader never writes, and is thread-safe.
     """
 
     def __init__(self, store: CacheStore, key: str) -> None:
@@ -39,18 +42,20 @@ class AnswerReader:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no answer at all."""
+        """Whether the cache key has no stored results."""
         with self._lock:
             return not self._load().ids
 
     def close(self) -> None:
-        """Release the memory of the index."""
+        """Release the in-memory index."""
         with self._lock:
             self._index = None
 
     def find(self, keys: Sequence[AnswerKey]) -> list[StoredAnswer | None]:
-        """Return the answer for each key, or None if there is none. It stops after about 8 MiB,
-        but always answers at least one key."""
+        """Return the cached result for each key, or None for a key that has no result.
+
+        The list is truncated after about 8 MiB of results, but always covers at least one key.
+        """
         with self._lock:
             index = self._load()
             if not index.ids:
@@ -74,7 +79,7 @@ class AnswerReader:
         return self._index
 
     def _read_indexes(self) -> Iterator[tuple[AnswerFile, FileIndex]]:
-        """Yield the index of each file under the key."""
+        """Yield each file under the cache key with its index, skipping damaged indexes."""
         seen: set[str] = set()
         for listing in range(LISTINGS_MAX):
             new = [entry for entry in list_files(self._store, self._key) if entry.name not in seen]
@@ -88,7 +93,7 @@ class AnswerReader:
     def _find_once(
         self, index: AnswerIndex, keys: Sequence[AnswerKey]
     ) -> tuple[list[StoredAnswer | None], dict[int, AnswerKey]]:
-        """Return the answers for the first keys, and the keys to try again, by their places."""
+        """Return the results for a prefix of ``keys``, and the keys to retry, by position."""
         slots = []
         size_bytes = 0
         sizes = index.sizes
@@ -114,10 +119,10 @@ class AnswerReader:
         return answers, repeats
 
     def _read_rows(self, index: AnswerIndex, slots: Iterable[int]) -> dict[int, AnswerRow]:
-        """Return the rows that can be read, and correct the index for the others."""
+        """Return the readable rows by slot, and update the index for rows that cannot be read."""
         rows, unread, damaged = self._read_slots(index, slots)
         for number in damaged:
-            # The whole file is checked now, so that its other damaged rows cost no more attempts.
+            # Check the whole file now, so that its other damaged rows do not use up more attempts.
             own = index.list_slots({number})
             intact, failed, _ = self._read_slots(index, own, best_copy=True)
             rows.update(intact)
@@ -131,7 +136,7 @@ class AnswerReader:
     def _read_slots(
         self, index: AnswerIndex, slots: Iterable[int], *, best_copy: bool = False
     ) -> tuple[dict[int, AnswerRow], set[int], set[int]]:
-        """Return the intact rows, and the numbers of the unreadable and of the damaged files."""
+        """Return the intact rows, the numbers of unreadable files, and those of damaged files."""
         offsets = index.offsets
         sizes = index.sizes
         ids = index.ids
@@ -167,17 +172,18 @@ class AnswerReader:
         return rows, unread, damaged
 
     def _follow_merges(self, index: AnswerIndex) -> None:
-        """Find the answers of all files that are gone in the files that have replaced them."""
+        """Relocate the results of deleted files to the merged files that replaced them."""
         listed = {entry.name for entry in list_files(self._store, self._key)}
         if not listed:
-            return  # the cache may only be out of reach for a moment
+            # The cache might only be temporarily unreachable.
+            return
         gone = {at for at, file in enumerate(index.files) if file.entry.name not in listed}
         if slots := index.list_slots(gone):
             index.relocate(slots, self._read_indexes())
 
 
 def _join_ranges(index: AnswerIndex, slots: Iterable[int]) -> list[tuple[int, int]]:
-    """Return the offset and the length of each run of neighbouring rows in one file."""
+    """Coalesce adjacent rows of one file into ``(offset, length)`` ranges."""
     ranges: list[tuple[int, int]] = []
     offsets = index.offsets
     sizes = index.sizes

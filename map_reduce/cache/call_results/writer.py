@@ -1,4 +1,4 @@
-"""Stores the answers of one function as they arrive, and keeps their files few."""
+"""Stores a function's call results in the cache as they are produced, and merges small files."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ log = logging.getLogger("map_reduce.cache.answers.writer")
 
 
 class AnswerWriter:
-    """Stores answers under a key. It raises no error if the cache is full or out of reach, and is
-    safe to use from many threads.
+    """Stores call results under a cache key.
+
+    A full or unreachable cache is not an error. This class is thread-safe.
 
     Args:
-        scratch: a folder for files that are being written.
+        scratch: a folder for temporary files.
     """
 
     def __init__(self, store: CacheStore, key: str, owner: EntryOwner, scratch: Path) -> None:
@@ -44,9 +45,10 @@ class AnswerWriter:
         self._has_stored = False
 
     def add(self, tokens: ObjectTokens, rows: Sequence[JournalRow]) -> None:
-        """Store the successful calls among the rows. They outlast a kill when this returns."""
+        """Store the successful calls in ``rows``. After this returns, they survive a kill."""
         files = [*map(self._put, self._fill_files(tokens, rows))]
-        # Chance, unlike a count, keeps the files few even if each of many writers adds only some.
+        # Merge at random instead of after a fixed count. This keeps the number of files low even if
+        # there are many writers that each add only a few.
         is_due = any(is_stored and os.urandom(1)[0] % FAN_IN == 0 for is_stored in files)
         if is_due and self._merging.acquire(blocking=False):
             try:
@@ -55,7 +57,7 @@ class AnswerWriter:
                 self._merging.release()
 
     def add_journal(self, path: Path) -> None:
-        """Store the successful calls in a file of a ``JournalWriter``, and leave the file."""
+        """Store the successful calls from a ``JournalWriter``'s file, without deleting the file."""
         try:
             journal = msgpack_decoder(UndecodedJournal).decode(path.read_bytes())
             rows = [*map(msgpack_decoder(JournalRow).decode, journal.rows)]
@@ -65,15 +67,16 @@ class AnswerWriter:
         self.add(journal.tokens, rows)
 
     def close(self) -> None:
-        """Merge the small files that are left, so that the next run has few to read."""
+        """Merge the remaining small files, so that the next run has fewer files to read."""
         with self._merging:
             if self._has_stored:
                 self._has_stored = False
                 self._merge()
 
     def _merge(self) -> None:
+        # Repeat, because a merge can fill the next tier.
         while self._merger.merge_tiers(list_files(self._store, self._key)):
-            log.debug("merged small files of answers")  # the next tier can be full now
+            log.debug("merged small files of answers")
 
     def _fill_files(self, tokens: ObjectTokens, rows: Iterable[JournalRow]) -> list[FileBuilder]:
         token_set = identify_tokens(tokens)

@@ -1,13 +1,14 @@
-"""The program that runs on a host for as long as ``up`` or ``down`` is connected to it.
+"""The agent, a program that runs on a host while ``up`` or ``down`` is connected to it.
 
-Its source is sent through ssh, so it uses only the standard library. It reads requests from
-standard input: a line of JSON, followed by the bytes of any files. It answers each with one line.
+Its source is sent over ssh, so it uses only the standard library. It reads requests from standard
+input. Each request is a line of JSON, followed by the contents of any files, and each reply is a
+single line. The agent manages these files on the host:
 
-    FOLDER/CLUSTER/ADDRESS/     one for each node, since hosts can share a home folder
+    FOLDER/CLUSTER/ADDRESS/     one per node, since hosts can share a home folder
         releases/ID/            a virtual environment
         certs/, data/, node.log
-        node.json               the node's process, and what it was started with; once it is up
-        leaving.json            the same, from the moment that the node is told to stop
+        node.json               the node's process id and setup, written when the node is up
+        leaving.json            the same file, renamed when the node is asked to stop
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ from pathlib import Path
 from typing import Any
 
 REPLY_MARK = "map-reduce-reply:"
-"""Tells replies from what the start-up files of a shell print."""
+"""Prefix that distinguishes the agent's replies from the output of shell startup files."""
 
 OWNER_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
-"""All processes that descend from a node inherit it."""
+"""Environment variable that identifies a node's processes, since all descendants inherit it."""
 
 WORKER_VARIABLES = "MR_WORKER_VARIABLES"
-"""The names that ``up`` lists in it are added to those that the host lists."""
+"""Variable that lists the variables to pass to workers. The host's own list is kept too."""
 
 CONNECT_S_MAX = 5.0
 START_S_MAX = 120.0
@@ -52,17 +53,17 @@ POLL_S = 0.05
 LOG_BYTES_MAX = 10 << 20
 
 KERNEL_SOURCES = "map_reduce/_kernel_sources"
-"""Where an installed package has the files of ``native/``; its build puts them there."""
+"""Folder in which the build puts the C sources from ``native/`` in an installed package."""
 
 IS_COMPILED = "from map_reduce.util.native import compiled; print(compiled is not None)"
 
 
 class StepError(Exception):
-    """A request has failed. The message says why, and what to do."""
+    """A request to the agent failed. The message explains the cause and the fix."""
 
 
 def describe_platform() -> tuple[str, str, tuple[int, ...]]:
-    """Return the system, the kind of processor, and the version of glibc."""
+    """Return the operating system, the CPU architecture and the glibc version."""
     library, version = platform.libc_ver()
     glibc = tuple(map(int, version.split(".")[:2])) if library == "glibc" else ()
     return sys.platform, platform.machine(), glibc
@@ -77,7 +78,7 @@ def read_certificates(folder: Path) -> dict[str, str]:
 
 
 def find_closed(targets: Iterable[tuple[str, int]]) -> list[tuple[str, int, str]]:
-    """Return the addresses and ports that accept no connection, each with the reason."""
+    """Return ``(address, port, reason)`` for each target that does not accept a connection."""
 
     def try_port(target: tuple[str, int]) -> tuple[str, int, str]:
         address, port = target
@@ -92,7 +93,7 @@ def find_closed(targets: Iterable[tuple[str, int]]) -> list[tuple[str, int, str]
 
 
 def unpack_wheel(wheel: Path, prefix: Path, packages: Path) -> None:
-    """Install a wheel into the virtual environment ``prefix``, with its programs."""
+    """Install a wheel, including its scripts, into the virtual environment ``prefix``."""
     places = {"purelib": packages, "platlib": packages, "scripts": prefix / "bin", "data": prefix}
     with zipfile.ZipFile(wheel) as archive:
         for entry in archive.infolist():
@@ -128,15 +129,21 @@ def _write_entry_points(listing: Path, folder: Path) -> None:
 
 
 def _write_program(path: Path, code: str) -> None:
-    """The second line is a command for the shell and a string for Python; unlike a first line, it
-    can have a long path with spaces."""
+    """Write an executable script that runs ``code`` with the Python in the same folder.
+
+    The script's second line is both a shell command and a Python string. Unlike a shebang line, it
+    can contain a long path with spaces.
+    """
     python = shlex.quote(str(path.parent / "python"))
     path.write_text(f"#!/bin/sh\n'''exec' {python} \"$0\" \"$@\"\n' '''\n{code}", "utf-8")
     path.chmod(0o700)
 
 
 def _read_process(pid: int, name: str) -> list[bytes]:
-    """Return the arguments or variables of a process; none if it has ended or is another user's."""
+    """Return the NUL-separated fields of the file ``/proc/PID/NAME``.
+
+    The list is empty if the process has exited, or if permission is denied.
+    """
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0")
     except (FileNotFoundError, ProcessLookupError, PermissionError):
@@ -148,20 +155,24 @@ def _list_processes() -> list[int]:
 
 
 def _end_earlier_agents(title: str) -> None:
-    """End the agents of interrupted commands, which would undo the work of this one. An agent is
-    recognised by the name that it gives its process."""
-    name = f"mr-up-{hashlib.sha256(title.encode()).hexdigest()[:9]}"  # Linux keeps 15 characters
+    """Kill the agents of interrupted commands, which would undo this agent's work.
+
+    An agent is identified by the process name that it sets.
+    """
+    # Linux truncates process names to 15 characters.
+    name = f"mr-up-{hashlib.sha256(title.encode()).hexdigest()[:9]}"
     for pid in _list_processes():
         if _read_process(pid, "comm") == [f"{name}\n".encode()]:
             _send_signal(pid, signal.SIGKILL)
-    with contextlib.suppress(OSError):  # some sandboxes refuse it
+    # Some sandboxes do not allow renaming a process.
+    with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text(name)
 
 
 def _find_other_cluster(own_id: str, address: str, port: int) -> str:
-    """Return the id of another cluster whose node ``up`` has started at this port, or "".
+    """Return the id of another cluster for which ``up`` started a node on this port, or "".
 
-    The node's command line tells it, and other users can read that too.
+    The id is taken from the node's command line, which other users can also read.
     """
     seed = f"--join=[{address}]:{port}" if ":" in address else f"--join={address}:{port}"
     for pid in _list_processes():
@@ -195,10 +206,11 @@ def _last_lines(output: bytes) -> str:
 
 
 class HostAgent:
-    """Each public method is a request; ``inspect`` is the first."""
+    """Executes requests on a host. Each public method is a request, starting with ``inspect``."""
 
     def __init__(self) -> None:
-        self._users_umask = os.umask(0o077)  # keys are private, but not the files that jobs save
+        # Keys must be private, but the files that jobs save need the user's original umask.
+        self._users_umask = os.umask(0o077)
         self._folder = Path()
         self._address = ""
         self._listeners: list[socket.socket] = []
@@ -206,7 +218,10 @@ class HostAgent:
     def inspect(
         self, name: str, folder: str, cluster_id: str, address: str, port: int
     ) -> dict[str, Any]:
-        """Return the facts of this host. Without an address, take that which ssh has reached."""
+        """Return the fields of this host's ``HostFacts``.
+
+        If ``address`` is empty, use the address that ssh connected to.
+        """
         if not Path("/proc/self/environ").exists():
             raise StepError("does not run Linux; start its node with map-reduce node")
         _end_earlier_agents(f"{cluster_id} {name}")
@@ -236,8 +251,9 @@ class HostAgent:
         }
 
     def listen(self, ports: list[int]) -> None:
-        """Listen until the node starts, so that others can try the ports."""
-        self.stop()  # what is left of a node that was killed, or of an interrupted command
+        """Listen on the node's ports until it starts, so that other hosts can test them."""
+        # Clean up after a killed node or an interrupted command.
+        self.stop()
         family = socket.AF_INET6 if ":" in self._address else socket.AF_INET
         for port in ports:
             try:
@@ -258,10 +274,13 @@ class HostAgent:
         return find_closed(targets)
 
     def install(self, release: str, files: dict[str, int]) -> bool:
-        """Receive wheels of these sizes, and install them; return whether the compiled part
-        works."""
+        """Receive wheels and install them, and return whether the C extension works.
+
+        ``files`` maps the name of each wheel to its size.
+        """
         prefix = self._folder / "releases" / release
-        shutil.rmtree(prefix, ignore_errors=True)  # of an attempt that was interrupted
+        # Remove the leftovers of an interrupted installation.
+        shutil.rmtree(prefix, ignore_errors=True)
         try:
             venv.create(prefix, symlinks=True)
             (packages,) = prefix.glob("lib/python*/site-packages")
@@ -291,7 +310,7 @@ class HostAgent:
         return done.stdout.split()[-1:] == [b"True"]
 
     def _compile(self, prefix: Path, packages: Path) -> bool:
-        """Build the compiled part, if its source was sent and this host has a compiler."""
+        """Build the C extension, if its sources were sent and this host has a compiler."""
         sources = sorted(packages.glob(f"{KERNEL_SOURCES}/*.c"))
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if not sources or compiler is None:
@@ -303,7 +322,7 @@ class HostAgent:
         return done.returncode == 0 and self._check(prefix)
 
     def write_certificates(self, certificates: dict[str, str]) -> None:
-        """Replace the files of the certificates, each in one step."""
+        """Replace the certificate files, each one atomically."""
         folder = self._folder / "certs"
         folder.mkdir(parents=True, exist_ok=True)
         for name, text in certificates.items():
@@ -311,7 +330,7 @@ class HostAgent:
             os.replace(folder / "new", folder / name)
 
     def start(self, setup: dict[str, Any], own: dict[str, str], seeds: list[str]) -> None:
-        """Start the node in a session of its own, and wait until it is in a ring."""
+        """Start the node in a new session, and wait until it has joined a ring."""
         while self._listeners:
             self._listeners.pop().close()
         programs = self._folder / "releases" / setup["release"] / "bin"
@@ -352,7 +371,8 @@ class HostAgent:
                 new.write_text(json.dumps({"pid": node.pid, "setup": setup}))
                 os.replace(new, self._folder / "node.json")
                 return
-        _wait_until(lambda: node.poll() is not None, 5.0)  # it is still writing its reason
+        # The node might still be writing its error message.
+        _wait_until(lambda: node.poll() is not None, 5.0)
         self._kill_processes()
         reason = _last_lines(log.read_bytes()[log_start:]) or f"silent for {START_S_MAX:g} s"
         raise StepError(f"its node did not start ({reason}); see {log} on that host")
@@ -360,10 +380,11 @@ class HostAgent:
     def remove_other_releases(self, release: str) -> None:
         for path in self._folder.glob("releases/*"):
             if path.name != release:
-                shutil.rmtree(path, ignore_errors=True)  # the next upgrade tries again
+                # Errors can be ignored, because the next upgrade tries again.
+                shutil.rmtree(path, ignore_errors=True)
 
     def stop(self) -> None:
-        """Let the node hand over its data and end; then kill whatever is left of it."""
+        """Let the node hand over its data and exit, then kill its remaining processes."""
         with contextlib.suppress(FileNotFoundError):
             os.replace(self._folder / "node.json", self._folder / "leaving.json")
         if node := self._read_node("leaving.json"):
@@ -374,17 +395,19 @@ class HostAgent:
         (self._folder / "leaving.json").unlink(missing_ok=True)
 
     def delete(self) -> None:
-        """Delete all that this node has on the host."""
+        """Delete all of this node's files from the host."""
         if self._folder.exists():
             shutil.rmtree(self._folder)
-        with contextlib.suppress(OSError):  # other nodes share the folder
+        # The parent folder is kept if other nodes share it.
+        with contextlib.suppress(OSError):
             self._folder.parent.rmdir()
 
     def _read_node(self, name: str) -> dict[str, Any] | None:
-        """Return the content of this file if its process runs."""
+        """Return the contents of a node's state file, or None if the node is not running."""
         try:
             node: dict[str, Any] = json.loads((self._folder / name).read_text())
-        except (FileNotFoundError, ValueError):  # a power cut can leave it empty
+        except (FileNotFoundError, ValueError):
+            # A power failure can leave the file empty.
             return None
         return node if self._is_own(node["pid"]) else None
 
@@ -407,7 +430,7 @@ def _reply(**fields: Any) -> None:
 
 
 def answer_requests() -> None:
-    """Answer until standard input ends."""
+    """Serve requests until standard input is closed."""
     agent = HostAgent()
     for line in sys.stdin.buffer:
         request, arguments = json.loads(line)
@@ -418,7 +441,8 @@ def answer_requests() -> None:
                 "; correct that, or choose another --folder" if isinstance(error, OSError) else ""
             )
             _reply(error=f"{error}{cure}")
-            if "files" in arguments:  # the rest of their bytes would be read as requests
+            if "files" in arguments:
+                # Stop, because the files' unread bytes would be parsed as requests.
                 return
 
 

@@ -1,4 +1,4 @@
-"""Keeps the certificates of the cluster valid. The authority's key never leaves this machine."""
+"""Issues and renews the cluster's certificates. The authority's key never leaves this machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ RENEW_WITHIN_DAYS = 30
 
 
 def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) -> Path:
-    """Make what is missing, and renew what ends soon; return the folder of this user's."""
+    """Issue missing certificates, renew expiring ones, and return this user's certificate
+    folder."""
     folder = certs_folder()
     if not (folder / authority.AUTHORITY_KEY_NAME).exists():
         authority.make_authority(folder)
@@ -35,9 +36,10 @@ def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) ->
 
 
 def _user_name() -> str:
-    """Return the user's name, as far as a certificate can have it."""
+    """Return the user's login name, sanitized for use in a certificate."""
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):  # as in a container
+    except (KeyError, OSError):
+        # The user might have no name, for example in a container.
         name = ""
     return re.sub(r"[^A-Za-z0-9._-]", "-", name).lstrip("._-")[:63] or f"user-{os.getuid()}"

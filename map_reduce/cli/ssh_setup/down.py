@@ -33,10 +33,11 @@ def take_down(
     *,
     delete_data: bool,
 ) -> list[str]:
-    """Remove the named hosts from the cluster, or stop all nodes; return the problems.
+    """Remove the named hosts from the cluster, or stop all nodes, and return any problems.
 
     Raises:
-        ConfigError: there is no cluster or no such host, or nodes of another protocol would stay.
+        ConfigError: there is no cluster, a host is unknown, or nodes with a different protocol
+            version would keep running.
     """
     known = [host.name for host in deployment.hosts]
     if not known:
@@ -49,7 +50,7 @@ def take_down(
     hosts = [host for host in deployment.hosts if not names or host.name in names]
     others = [host for host in deployment.hosts if host not in hosts]
     if deployment.protocol != PROTOCOL_NUMBER and find_listening(deployment, others):
-        # They could not be asked whether they have taken over the data.
+        # The remaining nodes could not be asked whether they have taken over the data.
         raise ConfigError(describe_other_protocol(deployment.protocol))
     with contextlib.closing(Fleet(deployment, hosts, show)) as fleet:
 
@@ -85,8 +86,9 @@ def _remove_hosts(
     wait_s: float,
     show: Callable[[str], None],
 ) -> list[str]:
-    """Remove one host at a time, since nodes that leave together hand over nothing."""
-    for name in sorted(fleet.usable, key=lambda name: name in fleet.facts):  # the lost ones first
+    """Remove hosts one at a time, since nodes that leave together cannot hand over their data."""
+    # Unreachable hosts are removed first.
+    for name in sorted(fleet.usable, key=lambda name: name in fleet.facts):
         if name in fleet.facts:
             fleet.for_each([name], stop)
         if name in fleet.failures:
@@ -99,7 +101,9 @@ def _remove_hosts(
         if in_use is not None and in_use.cluster_id == deployment.cluster_id:
             use_cluster(deployment, Path(in_use.certs_folder))
         if staying := [host for host in listening if host.name not in fleet.hosts]:
-            is_whole = len(listening) == len(rest)  # else accepting would hide another loss
+            # Accept the smaller ring only if all other nodes are up, so as not to hide another
+            # loss.
+            is_whole = len(listening) == len(rest)
             complete = name in fleet.facts or (is_whole and bool(fleet.running))
             if problems := await_health(
                 deployment, staying, wait_s, show, complete=complete, accept=is_whole
@@ -111,7 +115,10 @@ def _remove_hosts(
 
 
 def _record_end(deployment: Deployment, fleet: Fleet, *, forget: bool) -> None:
-    """Hosts that have failed stay known, so that the next ``down`` tries them again."""
+    """Save the deployment's state after a shutdown, and remove the cluster file.
+
+    Hosts that failed stay in the deployment, so that the next ``down`` retries them.
+    """
     hosts = tuple(host for host in deployment.hosts if not forget or host.name in fleet.failures)
     save_deployment(msgspec.structs.replace(deployment, hosts=hosts, is_up=bool(fleet.failures)))
     remove_cluster_file(cluster_file_path(), deployment.cluster_id)

@@ -1,4 +1,4 @@
-"""Works on many hosts at once, shows their progress, and goes on without those that fail."""
+"""Runs steps on many hosts concurrently, shows their progress, and skips hosts that fail."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from map_reduce.util.ssh import make_printable
 HOSTS_AT_A_TIME = 64
 
 LOGINS_AT_A_TIME = 8
-"""A jump host drops connections if more than ten are logging in."""
+"""Maximum number of concurrent ssh logins. A jump host drops connections beyond ten."""
 
 
 class Fleet:
-    """The connections of one command.
+    """The ssh connections and host states of one ``up`` or ``down`` command.
 
     Attributes:
-        hosts: by name; each has its address once it has answered.
-        facts: what the hosts that answered have told.
-        failures: why the hosts that are left out cannot be used.
-        running: the hosts whose nodes run, even if ssh cannot log in there.
+        hosts: the hosts by name. A host's address is filled in when it has responded.
+        facts: the information that each responding host has reported.
+        failures: the error for each host that cannot be used.
+        running: the names of the hosts whose nodes are running, even if the ssh login fails.
     """
 
     def __init__(
@@ -48,11 +48,11 @@ class Fleet:
 
     @property
     def usable(self) -> list[str]:
-        """The hosts that have not failed."""
+        """The names of the hosts that have not failed."""
         return [name for name in self.hosts if name not in self.failures]
 
     def connect(self) -> None:
-        """Connect to all hosts, and learn their facts."""
+        """Connect to all hosts, and collect their ``HostFacts``."""
         self.for_each(self.usable, self._connect, LOGINS_AT_A_TIME)
         self.running = {name for name, facts in self.facts.items() if facts.running}
         failed = [host for host in self._deployment.hosts if host.name in self.failures]
@@ -65,7 +65,7 @@ class Fleet:
         self.hosts[name] = msgspec.structs.replace(self.hosts[name], address=facts.address)
 
     def log_in(self, host: SshHost) -> HostFacts:
-        """Start the agent that answers further requests to this host. Raises HostError."""
+        """Start the agent on a host, and return the host's facts. Raises HostError."""
         name = host.name
         with self._lock:
             if self._is_closed:
@@ -92,7 +92,7 @@ class Fleet:
     def for_each(
         self, names: Iterable[str], step: Callable[[str], None], at_a_time: int = HOSTS_AT_A_TIME
     ) -> None:
-        """Run a step for several hosts at once. A HostError leaves out that host."""
+        """Run a step for several hosts concurrently. A HostError marks that host as failed."""
 
         def attempt(name: str) -> None:
             try:
@@ -104,10 +104,11 @@ class Fleet:
         try:
             list(pool.map(attempt, names))
         finally:
-            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, close() ends the steps
+            # Do not wait after Ctrl-C, because close() aborts the steps that are still running.
+            pool.shutdown(wait=False, cancel_futures=True)
 
     def is_lost(self, name: str) -> bool:
-        """Whether a host of the cluster answers neither to ssh nor at the port of its node."""
+        """Return whether a known host is unreachable both over ssh and on its node's port."""
         return (
             isinstance(self.failures.get(name), HostUnreachableError)
             and any(host.name == name for host in self._deployment.hosts)
@@ -115,12 +116,12 @@ class Fleet:
         )
 
     def fail(self, name: str, error: HostError) -> None:
-        """Leave out a host, and say why."""
+        """Mark a host as failed, and show the reason."""
         self.failures[name] = error
         self.say(name, f"FAILED: {error}")
 
     def describe_failures(self) -> list[str]:
-        """Return a message for each failure, with the names of all hosts that have it."""
+        """Return one message for each distinct failure, with the names of the affected hosts."""
         names: dict[str, list[str]] = {}
         for name in filter(self.failures.__contains__, self.hosts):
             text = make_printable(str(self.failures[name]))
@@ -132,9 +133,10 @@ class Fleet:
         return [f"{', '.join(same)}: {text}" for text, same in names.items()]
 
     def say(self, name: str, text: str) -> None:
-        """Show a line about a host."""
+        """Show a progress message, prefixed with the host's name."""
         with self._lock:
-            if not self._is_closed:  # else the step has failed because it was interrupted
+            # After close(), steps fail only because they were interrupted, so nothing is shown.
+            if not self._is_closed:
                 self._show(f"{name:{max(map(len, self.hosts))}}  {make_printable(text)}")
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Reads hosts and their flags, as users write them on the command line or in a file."""
+"""Parses hosts and their flags from the command line or from a hosts file."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ import msgspec
 
 from map_reduce.errors import ConfigError, MapReduceError
 
-# The configuration of ssh can put names into shell commands (%h and %r in ProxyCommand), so only
-# characters that mean nothing to a shell are allowed.
+# The ssh configuration can substitute names into shell commands (%h and %r in ProxyCommand), so
+# only characters without a special meaning in a shell are allowed.
 _DESTINATION = re.compile(r"(\w[\w.@-]*@)?[\w:][\w.:-]*", re.ASCII)
 _ADDRESS = re.compile(r"[\w:][\w.:-]*", re.ASCII)
 
 HOST_FLAGS = ("--python", "--init")
-"""These belong to the hosts that they are given with."""
+"""Flags that apply only to the hosts with which they are given."""
 
 
 class HostError(MapReduceError):
-    """One host cannot be used. The message says why, and what to do."""
+    """A host cannot be used. The message explains the cause and the fix."""
 
 
 class SshHost(msgspec.Struct, frozen=True):
     """A machine that runs one node.
 
     Attributes:
-        name: what ssh is given, such as ``alice@a``.
-        address: where nodes and clients reach it; "" until the host has told.
-        python: its program; "": look for it. None: the flag was not given.
-        init: a line of shell that runs before Python; "": none. None: the flag was not given.
+        name: the ssh destination, such as ``alice@a``.
+        address: the address at which nodes and clients reach the host, or "" until it is known.
+        python: the Python executable, "" to search for one, or None if the flag was not given.
+        init: a shell command to run before Python, "" for none, or None if the flag was not given.
     """
 
     name: str
@@ -39,7 +39,7 @@ class SshHost(msgspec.Struct, frozen=True):
     init: str | None = None
 
     def with_flags(self, python: str | None = None, init: str | None = None) -> SshHost:
-        """Return this host with those flags that are given. Raises ConfigError."""
+        """Return a copy of this host with the flags that are not None. Raises ConfigError."""
         for flag, value in zip(HOST_FLAGS, (python, init), strict=True):
             if value and not value.replace("\t", " ").isprintable():
                 raise ConfigError(f"{flag} of {self.name} must be one line of printable text")
@@ -51,7 +51,7 @@ class SshHost(msgspec.Struct, frozen=True):
 
 
 def parse_host(text: str) -> SshHost:
-    """Read ``[USER@]HOST[=ADDRESS]``. Raises ConfigError."""
+    """Parse ``[USER@]HOST[=ADDRESS]``. Raises ConfigError if it is invalid."""
     name, has_address, address = text.partition("=")
     if not _DESTINATION.fullmatch(name) or (has_address and not _ADDRESS.fullmatch(address)):
         raise ConfigError(
@@ -67,7 +67,7 @@ def parse_host(text: str) -> SshHost:
 
 
 def parse_hosts_file(text: str) -> list[SshHost]:
-    """Read lines of hosts and their flags, quoted as in a shell; ``#`` begins a comment.
+    """Parse lines of hosts and their flags, with shell quoting and ``#`` comments.
 
     Raises:
         ConfigError: a line is invalid.
@@ -88,7 +88,8 @@ def _parse_line(line: str) -> list[SshHost]:
     for word in words:
         flag, has_value, attached = word.partition("=")
         if not flag.startswith("-"):
-            if flags:  # more likely a word of an unquoted value than a host
+            # A word after a flag is more likely part of an unquoted value than a host.
+            if flags:
                 raise ConfigError("write the hosts first, and quote a value that has spaces")
             hosts.append(parse_host(word))
             continue
@@ -102,10 +103,10 @@ def _parse_line(line: str) -> list[SshHost]:
 
 
 def merge_hosts(known: Iterable[SshHost], named: Iterable[SshHost]) -> list[SshHost]:
-    """Return each host once, the known ones first, with the flags that it was given last.
+    """Merge two lists of hosts by name. Known hosts come first, and the latest flags win.
 
     Raises:
-        ConfigError: a host is given another address than it has.
+        ConfigError: a host is given an address that differs from its current one.
     """
     merged = {host.name: host for host in known}
     for host in named:

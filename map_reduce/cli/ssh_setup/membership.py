@@ -1,4 +1,4 @@
-"""Asks the ring about its health, and tells it and this client who its nodes are."""
+"""Checks the ring's health, and updates the membership that the ring and this client expect."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from map_reduce.util.user_folders import cluster_file_path
 POLL_S = 0.3
 
 TELL_INTERVAL_S = 5.0
-"""A wait that lasts longer shows its reason, and then each new reason."""
+"""Time after which a wait shows its reason, and minimum interval between further reasons."""
 
 RESTART_ADVICE = (
     "map-reduce ring shows more; to restart a node, run map-reduce down HOST and map-reduce up HOST"
 )
-"""The usual advice is for nodes that were started by hand."""
+"""Hint for ring problems. It replaces the usual hint, which is for manually started nodes."""
 
 
 def await_health(
@@ -40,19 +40,21 @@ def await_health(
     complete: bool,
     accept: bool,
 ) -> list[str]:
-    """Wait until these hosts are a healthy ring; return the problems that remain.
+    """Wait until the given hosts form a healthy ring, and return the remaining problems.
 
     Args:
-        complete: also wait for all copies, so that the ring can lose a node.
-        accept: whether all other nodes are gone for good. If records lack members, the ring is
-            told so, because they keep a member for as long as its node is expected back.
+        complete: whether to also wait for full replication, so that the ring can lose a node.
+        accept: whether all other nodes are permanently gone. If so, and records have too few
+            members, the ring is notified, because a record keeps a member as long as its node is
+            expected back.
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
     until_s = time.monotonic() + wait_s
     tell_at_s = time.monotonic() + TELL_INTERVAL_S
     told = ""
     with contextlib.ExitStack() as stack:
-        session = None  # one for all polls, since it can cost a login
+        # All polls share one session, since opening it can require an ssh login.
+        session = None
         report = None
         while True:
             try:
@@ -77,7 +79,7 @@ def await_health(
 
 
 def _open_session(deployment: Deployment, hosts: Sequence[SshHost]) -> Session:
-    """Connect to the node of the first host, if need be through any of them."""
+    """Connect to the first host's node, tunnelling through any of the hosts if necessary."""
     address = Address(hosts[0].address, deployment.port)
     route = route_through(deployment, hosts)
     location = ClusterLocation((address,), "the hosts of map-reduce up", True, route=route)
@@ -90,7 +92,7 @@ def _describe(finding: Finding) -> str:
 
 
 def accept_nodes(deployment: Deployment, hosts: Sequence[SshHost]) -> None:
-    """Tell the ring of these hosts to stop expecting nodes that are gone. Raises ClusterError."""
+    """Make the hosts' ring stop expecting nodes that are gone. Raises ClusterError."""
     with _open_session(deployment, hosts) as session:
         _send_accept(session)
 

@@ -1,7 +1,8 @@
-"""Chooses which packages of this machine go to the hosts, and says why others do not.
+"""Chooses which of this machine's packages are sent to the hosts, and explains any omissions.
 
-The library's own dependencies and the requirements file must reach the hosts, or ``up`` fails. All
-that is chosen here is optional: it gives way to the file, and is left out if it cannot be sent.
+The library's own dependencies and the packages in the requirements file are mandatory: ``up`` fails
+if they cannot be sent. All packages that this module chooses are optional. The requirements file
+takes precedence over them, and they are omitted if they cannot be sent.
 """
 
 from __future__ import annotations
@@ -37,22 +38,23 @@ except ImportError as error:
     raise ConfigError(f"map-reduce up needs the package packaging; {INSTALL_ADVICE}") from error
 
 NODE_EXTRAS = ("parquet", "excel", "zstd", "lz4", "s3", "gs", "http", "hdfs", "metrics", "joblib")
-"""The extras that nodes use. The others are for clients, other engines and development."""
+"""The extras that nodes use. All others are for clients, other engines or development."""
 
 PIPS_MAX = 4
 
 PackageNeed = tuple[str, Requirement]
-"""The name of a package, and one of its requirements."""
+"""A package's name, paired with one of the package's requirements."""
 
 
 def find_dependencies(platform: HostPlatform) -> dict[str, Distribution]:
-    """Return the installed packages that this library needs, without those of extras."""
+    """Return this library's installed dependencies, excluding those of its extras."""
     installed = installed_packages()
     found = {}
     for _, requirement in _trace_needs("", installed, platform.markers()):
         if (name := normalize_name(requirement.name)) in installed:
             found[name] = installed[name]
-        elif not requirement.marker:  # with one, it is for other systems
+        elif not requirement.marker:
+            # Only unconditional requirements must be installed. The others are for other systems.
             raise ConfigError(
                 f"{name} is not installed here, so it cannot be sent; {INSTALL_ADVICE}"
             )
@@ -60,7 +62,7 @@ def find_dependencies(platform: HostPlatform) -> dict[str, Distribution]:
 
 
 def can_copy(package: Distribution, platform: HostPlatform) -> bool:
-    """Whether its files are known, and run on the platform."""
+    """Return whether an installed package lists its files, and can run on the platform."""
     return bool(package.read_text("RECORD")) and (
         is_like_this_machine(platform)
         or bool(_read_tags(package) & {"any", *platform.wheel_tags()})
@@ -68,11 +70,12 @@ def can_copy(package: Distribution, platform: HostPlatform) -> bool:
 
 
 class PackageChoice:
-    """The optional packages for one platform.
+    """Selects the optional packages to send to the hosts of one platform.
 
     Attributes:
-        chosen: by name, an installed package to copy, or a wheel of the same version.
-        notes: sentences for the user about what is sent, and what is not.
+        chosen: for each package name, the installed package to copy, or a wheel of the same
+            version.
+        notes: messages for the user about which packages are sent and which are not.
     """
 
     def __init__(
@@ -92,7 +95,7 @@ class PackageChoice:
         self._required = {OWN_NAME, *dependencies, *fetched}
 
     def add_extras(self) -> None:
-        """Choose each extra that this machine has, with all its packages or with none."""
+        """Select each extra that is installed here, with either all of its packages or none."""
         sent = []
         for extra in NODE_EXTRAS:
             here = _name_needed(_trace_needs(extra, self._installed, {}))
@@ -114,7 +117,7 @@ class PackageChoice:
             self.notes.append(f"the nodes get the extras {', '.join(sent)}")
 
     def add_all(self) -> None:
-        """Choose each package that this machine has."""
+        """Select every package that is installed on this machine."""
         names = self._installed.keys() - self._required
         obstacles = []
         for name in sorted(names):
@@ -138,7 +141,7 @@ class PackageChoice:
         )
 
     def _find_conflicts(self, needs: Iterable[PackageNeed]) -> Iterator[str]:
-        """Name the needs that the requirements file breaks with a version of its own."""
+        """Yield a message for each requirement that conflicts with the requirements file."""
         for owner, need in needs:
             if (other := self._fetched.get(name := normalize_name(need.name))) is None:
                 continue
@@ -155,9 +158,10 @@ class PackageChoice:
     def _fetch_missing(
         self, needs: Iterable[PackageNeed], title: str
     ) -> tuple[dict[str, Path], list[str]]:
-        """Return wheels for the needs that only the hosts have, or the reasons why there are none.
+        """Download wheels for requirements that apply only on the hosts.
 
-        The wheels are kept under this title.
+        Return the wheels, and the reasons if they cannot be used. The wheels are cached in a folder
+        named ``title``.
         """
         known = {*self._installed, *self._required}
         missing = [(owner, need) for owner, need in needs if normalize_name(need.name) not in known]
@@ -184,7 +188,7 @@ class PackageChoice:
         return ({}, conflicts) if conflicts else (wheels, [])
 
     def _find_sources(self, names: set[str]) -> tuple[dict[str, Distribution | Path], list[str]]:
-        """Return the sources of these packages, and the reason for each one that has none."""
+        """Return a source for each available package, and a reason for each unavailable one."""
         with ThreadPoolExecutor(PIPS_MAX) as pool:
             found = dict(
                 zip(sorted(names), pool.map(self._find_source, sorted(names)), strict=True)
@@ -199,11 +203,13 @@ class PackageChoice:
         is_conda = (package.read_text("INSTALLER") or "").strip() == "conda"
         if origin.get("dir_info", {}).get("editable") or _is_source_folder(package):
             return f"{title} is editable; add its folder to --requirements"
-        needs_conda = is_conda and "any" not in _read_tags(package)  # for its shared libraries
+        # A compiled conda package depends on conda's shared libraries.
+        needs_conda = is_conda and "any" not in _read_tags(package)
         if can_copy(package, self._platform) and not needs_conda:
             return package
         kind = "is from conda" if is_conda else "has no files here that the hosts can use"
-        if origin and not is_conda:  # in an index, its name can be a stranger's package
+        # Do not search the index, where the same name might belong to an unrelated package.
+        if origin and not is_conda:
             return f"{title} {kind}, and is not from an index; add a wheel of it to --requirements"
         try:
             return fetch_one_wheel(self._platform, name, package.version, self._downloads)
@@ -214,13 +220,14 @@ class PackageChoice:
 def _read_needs(
     package: Distribution, extra: str, markers: Mapping[str, str]
 ) -> Iterator[Requirement]:
-    """Yield the requirements that an extra adds; "" stands for the package itself."""
+    """Yield the requirements that an extra adds, or the base requirements if ``extra`` is ""."""
 
     def applies(need: Requirement, extra: str) -> bool:
         return not need.marker or need.marker.evaluate({**markers, "extra": extra})
 
     for line in package.requires or ():
-        with contextlib.suppress(InvalidRequirement):  # older versions of pip installed such lines
+        # Older versions of pip installed packages with invalid requirements.
+        with contextlib.suppress(InvalidRequirement):
             if applies(need := Requirement(line), extra) and not (extra and applies(need, "")):
                 yield need
 
@@ -228,10 +235,11 @@ def _read_needs(
 def _trace_needs(
     extra: str, packages: Mapping[str, Distribution], markers: Mapping[str, str]
 ) -> Iterator[PackageNeed]:
-    """Yield the direct and indirect needs of an extra of this library."""
+    """Yield the direct and transitive requirements of one of this library's extras."""
     packages = {**packages, OWN_NAME: importlib.metadata.distribution(OWN_NAME)}
     parts = [(OWN_NAME, extra)]
-    for owner, part in parts:  # the list grows
+    # This is a breadth-first search: the loop appends to the list that it iterates over.
+    for owner, part in parts:
         for need in _read_needs(packages[owner], part, markers):
             yield owner, need
             if (name := normalize_name(need.name)) in packages:
@@ -248,7 +256,7 @@ def _read_tags(package: Distribution) -> set[str]:
 
 
 def _is_source_folder(package: Distribution) -> bool:
-    """Whether it is found in its project's folder, as an older kind of editable package is."""
+    """Return whether a package is imported from its project folder, as in legacy editable mode."""
     folder = Path(str(package.locate_file("")))
     return not package.read_text("RECORD") and folder.name not in ("site-packages", "dist-packages")
 

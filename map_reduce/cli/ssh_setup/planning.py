@@ -1,4 +1,4 @@
-"""Decides what ``up`` does, from what the hosts have told. Nothing here has effects."""
+"""Plans the steps of ``up`` from the facts that hosts report. This module has no side effects."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ OWN_VARIABLES = (
     *("MR_HOST", "MR_PORT", "MR_BULK_PORT"),
     *("MR_CLUSTER_ID", "MR_CERTS_FOLDER", "MR_DATA_FOLDER"),
 )
-"""``up`` sets these for each node."""
+"""Environment variables that ``up`` itself sets for each node."""
 
 SPARE_BYTES = 300 << 20
-"""Free space beyond the installation: with less, a node takes no data and no tasks."""
+"""Free space needed after the installation. With less, a node accepts no data and no tasks."""
 
 
 class HostPlatform(NamedTuple):
-    """What decides which compiled packages a machine can run.
+    """The properties of a machine that determine which binary packages it can run.
 
     Attributes:
-        glibc: its version; empty if the system has another C library.
+        glibc: the glibc version, or an empty tuple if the system uses another C library.
     """
 
     system: str
@@ -45,12 +45,12 @@ class HostPlatform(NamedTuple):
         return same_kind and self.glibc >= other.glibc
 
     def markers(self) -> dict[str, str]:
-        """Return the values that conditions in requirements have on this platform."""
+        """Return this platform's values for the environment markers in requirements."""
         system = {"sys_platform": self.system, "platform_system": self.system.title()}
         return {**system, "platform_machine": self.machine}
 
     def wheel_tags(self) -> list[str]:
-        """Return the platforms of the wheels that fit, the best first."""
+        """Return the platform tags of compatible wheels, in order of preference."""
         if not self.glibc:
             return [f"musllinux_1_{minor}_{self.machine}" for minor in (2, 1)]
         tags = [f"manylinux_2_{minor}" for minor in range(self.glibc[1], 4, -1)]
@@ -59,7 +59,7 @@ class HostPlatform(NamedTuple):
 
 
 class NodeSetup(msgspec.Struct, frozen=True):
-    """What a node runs with. A node must restart to change any of it."""
+    """The release, environment and init command of a node. Changing them requires a restart."""
 
     release: str
     environment: dict[str, str]
@@ -67,14 +67,14 @@ class NodeSetup(msgspec.Struct, frozen=True):
 
 
 class HostFacts(msgspec.Struct, frozen=True):
-    """What a host has told about itself.
+    """The information that a host's agent reports about the host.
 
     Attributes:
-        releases: those that are completely installed for the Python that the host uses, and whose
-            packages nobody has changed.
-        certificates: a digest of those that it has.
-        running: the setup of its node; None if no node runs.
-        other_cluster: the id of the cluster that has the port, if it is not this one; else "".
+        releases: the releases that are fully installed for the host's Python, with their packages
+            unmodified.
+        certificates: a digest of the host's certificates.
+        running: the setup of the host's node, or None if no node is running.
+        other_cluster: the id of another cluster that is using the port, or "".
     """
 
     address: str
@@ -88,7 +88,7 @@ class HostFacts(msgspec.Struct, frozen=True):
 
 
 class HostPlan(NamedTuple):
-    """The steps that a host needs."""
+    """The setup steps that ``up`` has to perform on a host."""
 
     install: bool
     copy_certificates: bool
@@ -97,8 +97,11 @@ class HostPlan(NamedTuple):
 
 
 def choose_release(facts: HostFacts, name: str) -> str:
-    """Return the name under which a host has or gets a release. If somebody has changed the
-    packages of a running node, they are installed again beside these."""
+    """Return the name under which a release is or will be installed on a host.
+
+    If the packages of a running node have been modified, the release is installed again next to
+    them, under a second name.
+    """
     in_use = facts.running.release if facts.running else ""
     names = (name, f"{name}-again")
     if intact := [name for name in names if name in facts.releases]:
@@ -116,8 +119,9 @@ def plan_host(facts: HostFacts, setup: NodeSetup, certificates: str) -> HostPlan
 
 
 def lack_of_room(facts: HostFacts, installed_bytes: int) -> str:
-    """Return a message if the host has no room for an installation of this size, else ""."""
-    needed = 2 * installed_bytes + SPARE_BYTES  # with the archives, and Python's compiled files
+    """Return an error message if a host has too little disk space for the installation, or ""."""
+    # Double the size to allow for the wheels and for Python's bytecode files.
+    needed = 2 * installed_bytes + SPARE_BYTES
     if facts.free_bytes >= needed:
         return ""
     return (
@@ -141,10 +145,10 @@ def describe_other_cluster(name: str, facts: HostFacts, port: int) -> str:
 def apply_flags(
     deployment: Deployment, changes: Mapping[str, Any], assignments: Iterable[str]
 ) -> Deployment:
-    """Return the deployment with changed fields, and with the variables of ``--env``.
+    """Return a copy of the deployment with ``changes`` and the ``--env`` variables applied.
 
     Raises:
-        ConfigError: a value is invalid, or cannot change while nodes run.
+        ConfigError: a value is invalid, or cannot be changed while nodes are running.
     """
     environment = {**deployment.environment, **dict(map(_read_variable, assignments))}
     environment = {name: value for name, value in environment.items() if value}
@@ -165,7 +169,10 @@ def apply_flags(
 
 
 def _read_variable(assignment: str) -> tuple[str, str]:
-    """Read ``NAME=VALUE``, or ``NAME`` for this machine's value. No error shows the value."""
+    """Parse ``NAME=VALUE``, or ``NAME`` alone, which uses this machine's value.
+
+    Error messages never include the value.
+    """
     name, has_value, value = assignment.partition("=")
     if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
         raise ConfigError(
@@ -189,7 +196,7 @@ def _read_variable(assignment: str) -> tuple[str, str]:
 
 
 def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for a node, so that its workers also get those that look secret."""
+    """Return a node's environment, extended so that secret-looking variables reach its workers."""
     if not (secret := sorted(filter(looks_secret, environment))):
         return dict(environment)
     names = [*environment.get(WORKER_VARIABLES, "").split(), *secret]
@@ -197,7 +204,7 @@ def expose_to_workers(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def describe_other_protocol(protocol: int) -> str:
-    """Return why the running nodes cannot be changed one after another, and what to do."""
+    """Return the message that a protocol mismatch prevents a rolling change, with the fix."""
     text = f"the nodes run {describe_mismatch(protocol)}. No host was changed"
     if protocol > PROTOCOL_NUMBER:
         return f"{text}. To upgrade this machine, {hints.UPGRADE_CLIENT}"
@@ -206,7 +213,10 @@ def describe_other_protocol(protocol: int) -> str:
 
 
 def _fixed_while_up(deployment: Deployment) -> dict[str, object]:
-    """Return what all nodes must change at once. Raises ConfigError if a setting is invalid."""
+    """Return the settings that must be the same on all nodes, and so cannot change while they run.
+
+    Raises ConfigError if a setting is invalid.
+    """
     settings = ClusterConfig.from_environment(deployment.environment).settings()
     return {
         "--port": deployment.port,
@@ -217,7 +227,7 @@ def _fixed_while_up(deployment: Deployment) -> dict[str, object]:
 
 
 class ClosedPort(NamedTuple):
-    """A connection between two hosts that failed."""
+    """A failed connection attempt from one host to a port of another."""
 
     source: str
     target: str
@@ -226,8 +236,11 @@ class ClosedPort(NamedTuple):
 
 
 def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -> dict[str, str]:
-    """Choose few hosts to leave out, so that the others all reach each other; return the message
-    for each. A host whose node runs is only chosen if the other end runs, too."""
+    """Choose a small set of hosts to exclude, so that all other hosts can reach each other.
+
+    Return an error message for each excluded host. A host with a running node is chosen only if the
+    host at the other end of the connection also has one.
+    """
     left = list(closed)
     blamed = {}
     while left:
@@ -243,12 +256,12 @@ def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -
 
 
 def choose_replaced(lost: Iterable[str], named: Collection[str], added: int) -> list[str]:
-    """Return the lost hosts to forget: one for each new host, and none that the user has named."""
+    """Return the lost hosts to forget: one per new host, but none that the user has named."""
     return [name for name in lost if name not in named][:added]
 
 
 def describe_halt(upgraded: Sequence[str], waiting: Sequence[str]) -> str:
-    """Return the message for an upgrade that has stopped, with the hosts whose nodes run."""
+    """Return the message for an aborted upgrade, which lists the hosts whose nodes are running."""
     groups = {"upgraded": upgraded, "running as before": waiting}
     states = "; ".join(f"{title}: {', '.join(names)}" for title, names in groups.items() if names)
     return (

@@ -1,4 +1,4 @@
-"""Reads a requirements file, and lets pip on this machine get its wheels for a host's platform."""
+"""Reads a requirements file, and runs pip locally to get its wheels for a host's platform."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ OWN_NAME = "map_reduce"
 PIP_S_MAX = 3600.0
 
 PLACEHOLDER_VERSION = f"{VERSION}+sent.by.up"
-"""No public index has such a version: there, this library's name can be a stranger's package."""
+"""Version of the placeholder wheel that stands in for this library.
+
+No public index has this version. On an index, the library's name might belong to another package.
+"""
 
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]*")
 _INCLUDE = re.compile(r"(?:-r|-c|--requirement|--constraint)[\s=]*(\S+)")
@@ -48,12 +51,15 @@ Marker.evaluate = lambda self, environment=None, *others, **named: evaluate(
 )
 runpy.run_module("pip", run_name="__main__", alter_sys=True)
 """
-"""pip chooses wheels by ``--platform``, but judges conditions such as ``sys_platform == "linux"``
-by the machine on which it runs, and has no flag to change that."""
+"""Script that runs pip with the environment markers of another platform.
+
+pip selects wheels by ``--platform``, but evaluates markers such as ``sys_platform == "linux"`` for
+the machine on which it runs, and has no flag to change that.
+"""
 
 
 class PipError(HostError):
-    """pip cannot get the packages. ``conflicts`` names the constraints that it blames."""
+    """pip failed to get the packages. ``conflicts`` names the constraints that it blames."""
 
     def __init__(self, platform: HostPlatform, output: str) -> None:
         lines = output.strip().splitlines()
@@ -67,16 +73,16 @@ class PipError(HostError):
 
 
 def normalize_name(requirement: str) -> str:
-    """Return the name at the start of a requirement, as it is in the name of a wheel."""
+    """Return a requirement's package name, normalized as in the file name of a wheel."""
     found = _NAME.match(requirement)
     return re.sub(r"[-_.]+", "_", found[0]).lower() if found else ""
 
 
 def read_requirements(path: Path, parents: tuple[Path, ...] = ()) -> str:
-    """Return the text of a requirements file, and of the files that it includes.
+    """Return the contents of a requirements file, and of the files that it includes.
 
     Raises:
-        ConfigError: a file cannot be read, or names this library.
+        ConfigError: a file cannot be read, or lists this library.
     """
     try:
         text = path.read_text(encoding="utf-8-sig", errors="replace")
@@ -99,9 +105,10 @@ def read_requirements(path: Path, parents: tuple[Path, ...] = ()) -> str:
 
 
 def installed_packages() -> dict[str, importlib.metadata.Distribution]:
-    """Return the packages of this environment, without this library."""
+    """Return the packages that are installed in this environment, excluding this library."""
     packages: dict[str, importlib.metadata.Distribution] = {}
-    for distribution in importlib.metadata.distributions():  # imports find the first of a name
+    # If a name occurs twice, keep the first package, which is the one that imports find.
+    for distribution in importlib.metadata.distributions():
         name = normalize_name(distribution.metadata["Name"] or "")
         if name not in ("", OWN_NAME):
             packages.setdefault(name, distribution)
@@ -113,10 +120,12 @@ def installed_versions() -> dict[str, str]:
 
 
 def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: Path) -> Path:
-    """Return a wheel of this version, without its dependencies. It is kept in ``downloads``.
+    """Download one version of a package without its dependencies, and return the wheel's path.
+
+    The wheel is cached in ``downloads``.
 
     Raises:
-        HostError: pip finds no such wheel.
+        HostError: pip cannot find such a wheel.
     """
     kept = downloads / f"single-{PYTHON}-{_name_platform(platform)}" / name / version
     if not kept.exists():
@@ -138,10 +147,11 @@ def fetch_one_wheel(platform: HostPlatform, name: str, version: str, downloads: 
 def fetch_wheels(
     platform: HostPlatform, pins: Sequence[str], requirements: Path | None, downloads: Path
 ) -> dict[str, Path]:
-    """Return wheels by name, each in the version that this machine has if that is possible.
+    """Download or build wheels, preferring the locally installed versions, and return them by name.
 
-    They are kept in ``downloads``, so the nodes do not change because an index has. A package in a
-    local folder or file can change at any time, so pip always runs for it.
+    The wheels are cached in ``downloads``, so that a change in an index does not change the nodes.
+    A package in a local folder or file can change at any time, so pip always runs if one is
+    required.
 
     Raises:
         HostError: pip cannot get a package for this platform.
@@ -182,7 +192,11 @@ def _resolve(
     scratch: Path,
     start: Path,
 ) -> Path:
-    """Give up a preferred version only if the file asks for another, or the index lacks it."""
+    """Run pip with the ``preferred`` versions as constraints, and return the folder of wheels.
+
+    Constraints are dropped only if pip fails, for example because the requirements file specifies
+    another version, or the index does not have the preferred one.
+    """
     _write_placeholder(scratch)
     own = f"map-reduce=={PLACEHOLDER_VERSION}"
     arguments = [f"--find-links={scratch}", *arguments]
@@ -205,11 +219,12 @@ def _resolve(
 
 
 def _build_projects(platform: HostPlatform, text: str, wheels: Path, start: Path) -> None:
-    """Add wheels of the folders, archives and repositories that requirements name, because ``pip
-    download`` gets only their dependencies.
+    """Build wheels for the folders, archives and repositories that the requirements list.
+
+    ``pip download`` fetches only their dependencies.
 
     Raises:
-        HostError: one of them cannot be built, or has compiled code.
+        HostError: a project cannot be built, or contains compiled code.
     """
     joined = text.replace("\\\n", "").splitlines()
     lines = [re.sub(r"(?:^|\s)#.*", "", line).strip() for line in joined]
@@ -235,7 +250,7 @@ def _build_projects(platform: HostPlatform, text: str, wheels: Path, start: Path
 
 
 def _write_placeholder(folder: Path) -> None:
-    """Write an empty wheel of this library with its extras, for packages that depend on it."""
+    """Write an empty wheel with this library's name and extras, for packages that depend on it."""
     own = importlib.metadata.distribution(OWN_NAME)
     about = ["Metadata-Version: 2.1", "Name: map-reduce", f"Version: {PLACEHOLDER_VERSION}"]
     about += [f"Provides-Extra: {name}" for name in own.metadata.get_all("Provides-Extra") or ()]

@@ -1,4 +1,4 @@
-"""Reaches the nodes of a deployment from this machine, directly or through its hosts."""
+"""Connects from this machine to a deployment's nodes, directly or through an ssh tunnel."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from map_reduce.session.tunnel import Tunnel
 
 
 def route_through(deployment: Deployment, hosts: Sequence[SshHost]) -> SshRoute:
-    """Return the route through any of these hosts, with the ssh that ``up`` uses."""
+    """Return an ssh route through any of the given hosts, with the deployment's ssh settings."""
     names = tuple(host.name for host in hosts)
     return SshRoute(names, deployment.ssh, deployment.ssh_config, deployment.needs_tunnel)
 
@@ -23,7 +23,7 @@ def route_through(deployment: Deployment, hosts: Sequence[SshHost]) -> SshRoute:
 def find_listening(
     deployment: Deployment, hosts: Sequence[SshHost], failed: Collection[str] = ()
 ) -> list[SshHost]:
-    """Return the hosts whose nodes accept connections. No login is tried at ``failed`` hosts."""
+    """Return the hosts whose nodes accept connections, without logging in to ``failed`` hosts."""
     if not hosts:
         return []
     route = route_through(deployment, [h for h in deployment.hosts if h.name not in failed])
@@ -41,7 +41,7 @@ def find_listening(
 
 
 def check_forwarding(deployment: Deployment, hosts: Sequence[SshHost]) -> str:
-    """Return why none of the hosts can carry a tunnel; "" if one can."""
+    """Return the reason why none of the hosts can forward a tunnel, or "" if one can."""
     route = SshRoute(tuple(h.name for h in hosts), deployment.ssh, deployment.ssh_config, True)
     with contextlib.closing(Tunnel(route, [Address(hosts[0].address, deployment.port)])) as tunnel:
         try:

@@ -1,7 +1,8 @@
-"""Runs the agent on a host through the user's ssh, and sends it requests.
+"""Runs the agent on a host through the user's ssh, and sends requests to it.
 
-One connection serves all requests. The command that the host's shell reads contains only the names
-of Python; everything else travels as data on standard input.
+One connection serves all requests. The only variable parts of the remote shell command are the
+names of Python executables and the Python version. Everything else is sent as data on standard
+input.
 """
 
 from __future__ import annotations
@@ -34,16 +35,22 @@ from map_reduce.util.ssh import (
 from map_reduce.util.ssh_config import HostConfig
 
 CONNECT_TIMEOUT_S = 20
-"""For a host that has no ``ConnectTimeout`` in the user's configuration."""
+"""Connection timeout for hosts that have no ``ConnectTimeout`` in the user's ssh config."""
 
 FIRST_REPLY_S_MAX = 70.0
-"""How long the first reply can take beyond the ``ConnectTimeout``."""
+"""Time to wait for the agent's first reply, in addition to the ``ConnectTimeout``."""
 
 REPLY_S_MAX = 1800.0
-"""Long enough to send large packages. A host that has gone is noticed sooner, by ssh."""
+"""Timeout for the agent's later replies, which is long enough to send large packages.
+
+ssh itself detects a dead host sooner.
+"""
 
 INIT_LINES_MAX = 8
-"""How much of a failed line's output is shown. ``module`` tells the cause before its advice."""
+"""Maximum number of output lines to show from a failed ``--init`` command.
+
+Several lines are needed, because ``module`` prints the cause of an error before its hints.
+"""
 
 CLOSE_S_MAX = 2.0
 INIT_FAILED_STATUS = 96
@@ -51,7 +58,8 @@ NO_PYTHON_STATUS = 97
 SSH_FAILED_STATUS = 255
 
 OPTIONS = (
-    "ControlMaster=no",  # uses a master that runs, and leaves none behind
+    # Use an existing master connection, but do not leave a new one behind.
+    "ControlMaster=no",
     *("ServerAliveInterval=10", "ServerAliveCountMax=6"),
 )
 
@@ -62,17 +70,20 @@ _READ_PROFILE = (
     "for map_reduce_file in ${BASH:+.bash_profile .bash_login} .profile; do "
     '[ -r "$HOME/$map_reduce_file" ] && { . "$HOME/$map_reduce_file"; break; }; done; map_reduce_go'
 )
-"""Reads the files of a login shell, and calls ``map_reduce_go`` where they would end it."""
+"""Shell code that sources the login profile, and then calls ``map_reduce_go``.
+
+It also calls that function if the profile runs ``exec`` or ``exit``.
+"""
 
 
 class HostUnreachableError(HostError):
-    """A host does not answer ssh, or has stopped answering."""
+    """A host does not respond to ssh, or has stopped responding."""
 
 
 def ssh_command(
     deployment: Deployment, host: SshHost, timeout_s: int = CONNECT_TIMEOUT_S
 ) -> list[str]:
-    """Return the command that starts the right Python on a host, and runs the source it is sent."""
+    """Return the ssh command that starts a matching Python on a host and runs code from stdin."""
     version = deployment.python_version
     # uv installs into ~/.local/bin, which is rarely on the PATH of a command that ssh runs.
     usual = [f"python{version}", "python3", f"~/.local/bin/python{version}"]
@@ -85,7 +96,8 @@ def ssh_command(
         f'for p do "$p" -I -c "{fits}" '
         f'2>/dev/null && exec "$p" -I -c "{run}"; done; exit {NO_PYTHON_STATUS}'
     )
-    # The command begins in the home folder, and the quotes would hide "~" from the shell.
+    # Quoting prevents the expansion of "~". A relative path works instead, because the command
+    # starts in the home folder.
     pythons = ["." + path[1:] if path.startswith("~/") else path for path in pythons]
     command = shlex.join(["/bin/sh", "-c", script, "sh", *pythons])
     options = (*OPTIONS, f"ConnectTimeout={timeout_s}")
@@ -97,13 +109,14 @@ def ssh_command(
 
 
 def _prepend_init(command: str) -> str:
-    """Return a command that first runs a line from standard input in a login shell.
+    """Wrap a command so that it first runs a line from standard input in a login shell.
 
-    Only login shells have functions such as ``module``. Standard input waits in descriptor 9,
-    where neither the shell's profile nor the line consumes it.
+    Only login shells define functions such as ``module``. Standard input is moved to descriptor 9,
+    so that neither the shell's profile nor the line consumes it.
 
-    A profile that starts another shell never comes to the line. So the first shell signals that it
-    has begun. If it has not, a second one reads the profile only up to its ``exec`` or ``exit``.
+    If the profile starts another shell, the line is never reached. The first shell therefore sends
+    a signal when it has finished the profile. Without that signal, a second shell sources the
+    profile only up to its ``exec`` or ``exit``.
     """
     fail = f"exit {INIT_FAILED_STATUS}"
     steps = (
@@ -120,7 +133,7 @@ def _prepend_init(command: str) -> str:
 
 
 def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str) -> HostError:
-    """Return the error for a connection that has ended with this status and these messages."""
+    """Return the error that explains the exit status and output of a closed ssh connection."""
     version = deployment.python_version
     name = host.name
     if status == NO_PYTHON_STATUS:
@@ -152,7 +165,7 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
 
 
 class SshConnection:
-    """The agent on one host. Raises ConfigError if there is no ssh."""
+    """An ssh connection to the agent on one host. Raises ConfigError if ssh cannot be run."""
 
     def __init__(self, deployment: Deployment, host: SshHost) -> None:
         self._deployment = deployment
@@ -166,7 +179,9 @@ class SshConnection:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,
-                start_new_session=True,  # Ctrl-C is for us; and jump hosts ignore BatchMode
+                # A new session keeps Ctrl-C from reaching ssh. It also prevents prompts from jump
+                # hosts, which ignore BatchMode.
+                start_new_session=True,
             )
         except OSError as error:
             self._errors.close()
@@ -176,8 +191,10 @@ class SshConnection:
             ) from error
         assert self._process.stdin is not None
         self._input = self._process.stdin
-        self._source = inspect.getsource(agent).encode()  # until it has been sent
-        self._last_output = b""  # of the login shell
+        # The agent's source is sent with the first request, and then cleared.
+        self._source = inspect.getsource(agent).encode()
+        # The login shell's last line of output is kept for error messages.
+        self._last_output = b""
         self._replies: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
         threading.Thread(target=self._read_replies, name=f"ssh {host.name}", daemon=True).start()
 
@@ -189,7 +206,8 @@ class SshConnection:
                 for line in output:
                     if line.startswith(mark) and line.endswith(b"\n"):
                         self._replies.put(json.loads(line[len(mark) :]))
-                    elif line.strip() and not line.startswith(mark):  # a reply can have secrets
+                    elif line.strip() and not line.startswith(mark):
+                        # Truncated replies are excluded, because a reply can contain secrets.
                         self._last_output = line
         finally:
             self._replies.put(None)
@@ -199,11 +217,13 @@ class SshConnection:
         limit_s = self._timeout_s + FIRST_REPLY_S_MAX if self._source else REPLY_S_MAX
         if files:
             arguments["files"] = {path.name: path.stat().st_size for path in files}
-        timer = threading.Timer(limit_s, self._process.kill)  # which also ends a blocked write
+        # Killing ssh on timeout also unblocks a pending write.
+        timer = threading.Timer(limit_s, self._process.kill)
         timer.daemon = True
         timer.start()
         try:
-            with contextlib.suppress(BrokenPipeError):  # the reply or the exit status says why
+            # If the pipe breaks, the reply or the exit status explains why.
+            with contextlib.suppress(BrokenPipeError):
                 self._send(json.dumps([request, arguments]), files)
             reply = self._replies.get(timeout=limit_s)
         except queue.Empty:
@@ -229,7 +249,8 @@ class SshConnection:
         self._input.flush()
 
     def _explain_end(self, limit_s: float) -> HostError:
-        self._replies.put(None)  # for later requests
+        # Make later requests fail immediately too.
+        self._replies.put(None)
         if (status := self._await_end()) < 0:
             cure = ", and that its --init line finishes" if self._host.init else ""
             return self._explain_delay(f"no answer within {limit_s:g} s", cure)
@@ -253,7 +274,7 @@ class SshConnection:
             return self._process.wait()
 
     def close(self) -> None:
-        """End the connection, and with it the agent. Nodes go on."""
+        """Close the connection, which terminates the agent. The node keeps running."""
         self._process.terminate()
         self._await_end()
         with contextlib.suppress(BrokenPipeError):

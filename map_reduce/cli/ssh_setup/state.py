@@ -1,4 +1,4 @@
-"""What this machine remembers of the cluster that it has set up."""
+"""Saves and loads the state of the cluster that ``up`` has set up from this machine."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ PackageScope = Literal["none", "extras", "all"]
 
 
 class Deployment(msgspec.Struct, frozen=True):
-    """The hosts of a cluster, and the flags that ``up`` was given for it.
+    """The hosts of a cluster, and the flags with which ``up`` was run for it.
 
     Attributes:
-        is_up: whether nodes may be running.
-        protocol: the number of the nodes' protocol. The files of 0.3.0 have none, and it speaks 4.
+        is_up: whether any nodes might be running.
+        protocol: the nodes' protocol version. Files from 0.3.0, which uses version 4, omit it.
         python_version: the minor version of Python on the nodes.
-        python: only in files of older versions: tried first on hosts that name no program.
-        folder: where the hosts keep programs, certificates and data.
-        packages: which optional packages of this machine the hosts get.
+        python: an executable to try first on hosts that specify none. Only older releases wrote it.
+        folder: the folder on the hosts for programs, certificates and data.
+        packages: which of this machine's optional packages are sent to the hosts.
         requirements: the path of the requirements file on this machine, or "".
-        environment: variables for the nodes.
-        needs_tunnel: whether only some of the nodes' ports are open to this machine.
+        environment: the environment variables for the nodes.
+        needs_tunnel: whether this machine can reach some of the nodes' ports, but not all.
     """
 
     cluster_id: str = msgspec.field(default_factory=lambda: f"up-{secrets.token_hex(4)}")
@@ -57,7 +57,7 @@ class Deployment(msgspec.Struct, frozen=True):
 
     @property
     def ports(self) -> tuple[int, int]:
-        """The port for requests, and that for bulk data."""
+        """Each node's two ports: one for requests, and one for bulk data."""
         return self.port, self.port + 1
 
     def node_address(self, host: SshHost) -> str:
@@ -78,10 +78,10 @@ def node_certs_folder(host: SshHost) -> Path:
 
 @contextlib.contextmanager
 def lock_deployment() -> Iterator[Deployment]:
-    """Yield what is remembered, while no other command can change the cluster.
+    """Lock the saved deployment against other commands, and yield it.
 
     Raises:
-        ConfigError: another command is at work, or the file is damaged.
+        ConfigError: another command holds the lock, or the deployment file is damaged.
     """
     folder = deployment_folder()
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -96,7 +96,7 @@ def lock_deployment() -> Iterator[Deployment]:
 
 
 def read_deployment() -> Deployment:
-    """Raises ConfigError if the file is damaged."""
+    """Load the saved deployment, or return a new one. Raises ConfigError if the file is damaged."""
     path = deployment_folder() / STATE_NAME
     if not path.exists():
         return Deployment()
@@ -107,9 +107,13 @@ def read_deployment() -> Deployment:
 
 
 def save_deployment(deployment: Deployment) -> None:
-    """Write the file in one step. Only this user can read it, since variables can be secret."""
+    """Save the deployment atomically.
+
+    Only this user can read the file, since environment variables can contain secrets.
+    """
     new = deployment_folder() / f"{STATE_NAME}.new"
-    new.unlink(missing_ok=True)  # it would keep its mode
+    # Delete any leftover file, because touch() would not change its mode.
+    new.unlink(missing_ok=True)
     new.touch(mode=0o600)
     new.write_bytes(msgspec.json.format(msgspec.json.encode(deployment), indent=1) + b"\n")
     os.replace(new, new.with_name(STATE_NAME))

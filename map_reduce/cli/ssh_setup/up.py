@@ -1,4 +1,4 @@
-"""Brings hosts to the state that the user has asked for, from whatever state they are in."""
+"""Brings hosts from any state to the state that the user requested with ``map-reduce up``."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ from map_reduce.messages.identifiers import Address
 def bring_up(
     deployment: Deployment, named: Sequence[SshHost], wait_s: float, show: Callable[[str], None]
 ) -> list[str]:
-    """Run a node on each known and each named host; return the problems that remain.
+    """Ensure that a node runs on every known and named host, and return the remaining problems.
 
     Raises:
-        ConfigError: there is no host, or the requirements or certificates cannot be read.
+        ConfigError: there are no hosts, or the requirements or certificates cannot be read.
     """
     if not (hosts := merge_hosts(deployment.hosts, named)):
         raise ConfigError("name the hosts, as in: map-reduce up alice@a alice@b alice@c")
@@ -49,7 +49,7 @@ def bring_up(
 
 
 class Rollout:
-    """One run of ``up``. Each step works on the hosts that have passed the earlier ones."""
+    """One run of ``map-reduce up``. Each step skips the hosts that failed an earlier step."""
 
     def __init__(
         self, deployment: Deployment, fleet: Fleet, wait_s: float, show: Callable[[str], None]
@@ -63,11 +63,12 @@ class Rollout:
         self._plans: dict[str, HostPlan] = {}
 
     def run(self, named: Sequence[str]) -> list[str]:
-        """Do all steps, and return the problems of the ring."""
+        """Run all steps, and return the ring's remaining problems."""
         fleet, known = self._fleet, {host.name for host in self._deployment.hosts}
         fleet.connect()
         if self._leave_out_taken_hosts() and not fleet.running:
-            return ["nothing was changed"]  # the user hardly wants a second cluster beside it
+            # The user is unlikely to want a second cluster next to the existing one.
+            return ["nothing was changed"]
         self._check_addresses()
         self._check_ports()
         client_certs = issue_certificates((fleet.hosts[name] for name in fleet.usable), self._show)
@@ -82,7 +83,8 @@ class Rollout:
             return problems
         if problems := self._await_health(complete=self._is_whole):
             return problems
-        if self._is_whole:  # the ring can still expect hosts that were replaced or removed
+        if self._is_whole:
+            # The ring might still expect hosts that were replaced or removed.
             accept_nodes(self._deployment, self._running_hosts())
         count = len(fleet.running)
         self._show(
@@ -92,7 +94,7 @@ class Rollout:
         return []
 
     def _leave_out_taken_hosts(self) -> bool:
-        """Return whether any host has a node of another cluster at the port."""
+        """Exclude the hosts whose port another cluster uses, and return whether there are any."""
         fleet, errors = self._fleet, dict[str, HostError]()
         for name in fleet.usable:
             if other := (facts := fleet.facts[name]).other_cluster:
@@ -114,7 +116,8 @@ class Rollout:
                 fleet.fail(name, HostError(f"{text}; specify its address, as in {name}=ADDRESS"))
 
     def _check_ports(self) -> None:
-        """Leave out hosts that this machine or others cannot reach, before they harm the ring."""
+        """Exclude hosts that this machine or other hosts cannot reach, before they join the
+        ring."""
         fleet, ports = self._fleet, self._deployment.ports
         closed: list[ClosedPort] = []
         closed_here: dict[str, list[tuple[str, int, str]]] = {}
@@ -142,7 +145,7 @@ class Rollout:
         self._choose_way({name: closed_here[name] for name in fleet.usable})
 
     def _choose_way(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
-        """Go through ssh if ports are closed to this machine, or else leave out their hosts."""
+        """If ports are closed to this machine, use an ssh tunnel, or else exclude their hosts."""
         fleet, ports = self._fleet, self._deployment.ports
         count = sum(map(len, closed.values()))
         if count and (
@@ -155,20 +158,22 @@ class Rollout:
                 fleet.fail(name, HostError(f"{text}, and there is no tunnel through {problem}"))
         if count:
             self._show("the nodes' ports are closed to this machine, so it connects through ssh")
-        # If all are closed, clients notice it themselves, and also when that changes.
+        # If all ports are closed, clients detect that themselves, and also notice when it changes.
         is_partly_open = 0 < count < len(closed) * len(ports)
         self._deployment = msgspec.structs.replace(self._deployment, needs_tunnel=is_partly_open)
 
     def _prepare_all(self, known: set[str]) -> None:
-        """Install what is missing, and remember the flags and the hosts that can be used."""
+        """Install missing software and certificates, and save the flags and the usable hosts."""
         fleet, earlier = self._fleet, read_deployment()
         with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
             self._build_releases(Path(folder))
-            self._remember({*known, *fleet.usable})  # first, so that down finds all after Ctrl-C
+            # Save the hosts first, so that `down` finds all of them after Ctrl-C.
+            self._remember({*known, *fleet.usable})
             fleet.for_each(fleet.usable, self._prepare)
         if fleet.usable:
             self._remember({*known, *fleet.usable})
-        else:  # nothing has changed, so the flags can still be corrected
+        else:
+            # No host was changed, so restore the saved state to let the user correct the flags.
             save_deployment(earlier)
 
     def _build_releases(self, folder: Path) -> None:
@@ -202,7 +207,7 @@ class Rollout:
         return NodeSetup(release, environment, self._fleet.hosts[name].init or "")
 
     def _prepare(self, name: str) -> None:
-        """Do all that does not disturb a running node."""
+        """Install packages and certificates on a host, without disturbing its running node."""
         fleet, facts = self._fleet, self._fleet.facts[name]
         release = self._releases[facts.platform]
         certificates = read_certificates(node_certs_folder(fleet.hosts[name]))
@@ -227,7 +232,11 @@ class Rollout:
             fleet.say(name, "is up to date")
 
     def _remember(self, names: set[str]) -> None:
-        """A host keeps its earlier flags until new ones have worked, so that down can log in."""
+        """Save the deployment with the named hosts.
+
+        A host keeps its previous flags until the new ones have worked, so that ``down`` can still
+        log in.
+        """
         fleet, earlier = self._fleet, {host.name: host for host in read_deployment().hosts}
         hosts = tuple(
             host if name in fleet.facts else earlier.get(name, host)
@@ -269,7 +278,8 @@ class Rollout:
         fleet.say(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
 
     def _restart_outdated(self) -> list[str]:
-        """Restart one node at a time, each when the ring can do without it."""
+        """Restart outdated nodes one at a time, waiting until the ring can tolerate each
+        restart."""
         fleet = self._fleet
         outdated = [name for name in fleet.usable if self._plans[name].restart]
         for done, name in enumerate(outdated):
@@ -299,7 +309,7 @@ class Rollout:
             raise
 
     def _running_hosts(self) -> list[SshHost]:
-        """Those that have failed come last: the ring is asked through the first."""
+        """Return the hosts with running nodes, failed hosts last, since queries use the first."""
         names = sorted(self._fleet.running, key=lambda name: (name in self._fleet.failures, name))
         return [self._fleet.hosts[name] for name in names]
 

@@ -1,8 +1,9 @@
-"""Collects the wheels that a host needs: this very library, its dependencies, and the user's.
+"""Collects the wheels that a host needs: this library, its dependencies, and the user's packages.
 
-What is installed on this machine is packed again, so neither side needs a package index for it. pip
-runs only here: for a requirements file, and for files that the hosts cannot run. A release gets its
-name from reading the files; the slow packing waits until a host lacks that release.
+Packages that are installed on this machine are repacked as wheels, so neither side needs a package
+index for them. pip runs only on this machine: for a requirements file, and for packages whose local
+files the hosts cannot run. A release's name is computed by reading the files. Packing them is slow,
+so it is deferred until a host is missing that release.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ PACKAGE = Path(__file__).parents[2]
 PREFIX_FROM_PACKAGES = "../../../"
 
 Contents = dict[str, Path | bytes]
-"""The files of a wheel that is not packed yet, by their names in it."""
+"""The files for a wheel that has not been built yet, by their paths inside the wheel."""
 
 
 class HostRelease(NamedTuple):
-    """The packages for one platform.
+    """The set of packages to install on the hosts of one platform.
 
     Attributes:
-        name: the version, the digest of this library's code, and a checksum of all that is
-            installed with it. So it changes whenever the content of the packages does.
-        notes: sentences for the user about what is sent, and what differs from this machine.
+        name: this library's version and code digest, followed by a checksum of all the packages. It
+            therefore changes whenever the contents of any package change.
+        notes: messages for the user about what is sent, and what differs from this machine.
     """
 
     name: str
@@ -47,7 +48,7 @@ class HostRelease(NamedTuple):
     notes: tuple[str, ...]
 
     def pack(self, folder: Path) -> list[Path]:
-        """Return a wheel for each package. New ones are written to ``folder``."""
+        """Return a wheel for each package. Wheels that must be built are written to ``folder``."""
         return [
             source if isinstance(source, Path) else _write_wheel(folder / f"{name}.whl", source)
             for name, source in self.packages.items()
@@ -57,7 +58,7 @@ class HostRelease(NamedTuple):
 def build_release(
     platform: HostPlatform, scope: PackageScope, requirements: Path | None, downloads: Path
 ) -> HostRelease:
-    """Collect the packages for a platform. The wheels of pip are kept in ``downloads``.
+    """Collect the packages for a platform. Wheels from pip are cached in ``downloads``.
 
     Raises:
         HostError: pip cannot get a required package for this platform.
@@ -110,7 +111,7 @@ def _compare_versions(wheels: Mapping[str, Path]) -> tuple[str, ...]:
 
 
 def _list_package(name: str, package: Distribution) -> Contents:
-    """List its modules, and the programs and data that it has elsewhere in the environment."""
+    """Return an installed package's files, including scripts and data outside site-packages."""
     files: Contents = {}
     made_on_host = {f"bin/{entry.name}" for entry in package.entry_points}
     for entry in package.files or ():
@@ -126,24 +127,29 @@ def _list_package(name: str, package: Distribution) -> Contents:
 
 
 def _detach(program: Path) -> Path | bytes:
-    """Return a program without the path of this machine's Python, as it was in its wheel."""
+    """Return a script with its Python shebang reset to ``#!python``, as it was in its wheel."""
     with open(program, "rb") as file:
         first = file.readline(4096)
         return b"#!python\n" + file.read() if first[:2] == b"#!" and b"python" in first else program
 
 
 def _list_library() -> Contents:
-    """List the code that is running, which in a clone can be newer than what pip has recorded."""
+    """Return the files of the running copy of this library.
+
+    In a clone, these files can be newer than those that pip has recorded.
+    """
     own_suffix = sysconfig.get_config_var("EXT_SUFFIX")
     files: Contents = {
         str(path.relative_to(PACKAGE.parent)): path
         for path in PACKAGE.rglob("*")
         if path.is_file()
         and path.suffix != ".pyc"
-        and not path.name.startswith(".")  # such as .DS_Store, which the Finder changes at any time
+        # Skip hidden files such as .DS_Store, which the Finder can change at any time.
+        and not path.name.startswith(".")
         and (path.suffix != ".so" or path.name.endswith(own_suffix))
     }
-    if (PACKAGE.parent / "native" / "kernel.c").exists():  # a clone has them beside the package
+    # In a clone, the C sources are next to the package.
+    if (PACKAGE.parent / "native" / "kernel.c").exists():
         files |= {f"{KERNEL_SOURCES}/{p.name}": p for p in PACKAGE.parent.glob("native/*.[ch]")}
     stem = f"{OWN_NAME}-{VERSION}"
     texts = {
