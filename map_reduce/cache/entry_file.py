@@ -40,7 +40,7 @@ def read_label(file: BinaryIO) -> str:
 def _copy(key: str, name: str, label: bytes, source: BinaryIO, target: BinaryIO) -> bytes:
     digest = new_digest()
     digest.update(f"{key}/{name}/".encode() + label)
-    while piece := source.read(PIECE_BYTES):
-        digest.update(piece)
-        target.write(piece)
+    while chunk := source.read(PIECE_BYTES):
+        digest.update(chunk)
+        target.write(chunk)
     return digest.digest()

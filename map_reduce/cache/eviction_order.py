@@ -46,15 +46,15 @@ class EvictionOrder(Generic[Target]):
     def sort(self, now_s: float, used_bytes: int) -> Iterable[tuple[Target, EntryKind, int]]:
         """Return ``(target, kind, size)`` for each unit, starting with the first to evict."""
         has_answers = any(usage.kind == "answers" for usage, _ in self._units)
-        notes_room = NOTES_SHARE_MAX * used_bytes if has_answers else 0.0
+        notes_quota = NOTES_SHARE_MAX * used_bytes if has_answers else 0.0
         others = []
         answers_in_use = []
         notes = []
         latest_first = sorted(self._units, key=lambda unit: (unit[0].used_at_s, unit[0].age))[::-1]
         for usage, target in latest_first:
             unit = target, usage.kind, usage.size_bytes
-            if usage.kind == "note" and usage.size_bytes <= notes_room:
-                notes_room -= usage.size_bytes
+            if usage.kind == "note" and usage.size_bytes <= notes_quota:
+                notes_quota -= usage.size_bytes
                 notes.append(unit)
             elif usage.kind == "answers" and usage.used_at_s > now_s - IN_USE_S:
                 answers_in_use.append(unit)

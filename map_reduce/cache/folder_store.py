@@ -90,7 +90,8 @@ class FolderStore:
     ) -> None:
         self._root = folder
         self._folder = Path(long_folder(folder), f"entries-{FORMAT_VERSION}")
-        self._keys, self._new = self._folder / "keys", self._folder / "new"
+        self._keys = self._folder / "keys"
+        self._new = self._folder / "new"
         self._limit_bytes = limit_mb << 20
         self._space = FolderSpace(self._folder, self._keys, self._limit_bytes, measure)
         self._sync = DelayedSync()

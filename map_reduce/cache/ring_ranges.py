@@ -27,67 +27,67 @@ def read_block_ranges(
     results: dict[str, list[bytes]] = {}
     holders = {name: requests.sort_by_cost(locate(identifier_of(name))) for name in ranges}
     while holders:
-        asked: defaultdict[Member, dict[str, Sequence[tuple[int, int]]]] = defaultdict(dict)
+        assigned: defaultdict[Member, dict[str, Sequence[tuple[int, int]]]] = defaultdict(dict)
         for name, members in holders.items():
             if members:
-                asked[members.pop(0)][name] = ranges[name]
-        results.update(_read_from(requests, asked))
+                assigned[members.pop(0)][name] = ranges[name]
+        results.update(_read_from(requests, assigned))
         holders = {name: rest for name, rest in holders.items() if rest and name not in results}
     return results
 
 
 def _read_from(
-    requests: CacheRequests, asked: Mapping[Member, BlockRanges]
+    requests: CacheRequests, assigned: Mapping[Member, BlockRanges]
 ) -> dict[str, list[bytes]]:
-    pieces: dict[str, list[bytes | None]] = {name: [] for own in asked.values() for name in own}
-    waiting = {member: _make_requests(own) for member, own in asked.items()}
-    while messages := {one: sent for one, own in waiting.items() if (sent := next(own, None))}:
+    chunks: dict[str, list[bytes | None]] = {name: [] for own in assigned.values() for name in own}
+    waiting = {member: _make_requests(own) for member, own in assigned.items()}
+    while messages := {peer: sent for peer, own in waiting.items() if (sent := next(own, None))}:
         replies = requests.ask(messages)
         for member, message in messages.items():
             reply = replies.get(member)
             if isinstance(reply, CachedRanges) and len(reply.parts) == len(message.rows):
-                for (place, _, _), part in zip(message.rows, reply.parts, strict=True):
-                    pieces[message.names[place]].append(part)
+                for (name_index, _, _), part in zip(message.rows, reply.parts, strict=True):
+                    chunks[message.names[name_index]].append(part)
             else:
                 del waiting[member]
-                for name in asked[member]:
-                    pieces[name].append(None)
+                for name in assigned[member]:
+                    chunks[name].append(None)
     return {
-        name: _join_pieces(ranges, [piece or b"" for piece in pieces[name]])
-        for own in asked.values()
+        name: _join_pieces(ranges, [chunk or b"" for chunk in chunks[name]])
+        for own in assigned.values()
         for name, ranges in own.items()
-        if None not in pieces[name]
+        if None not in chunks[name]
     }
 
 
 def _make_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
     """Yield read requests that stay within the message limits. Long ranges are split into
     chunks."""
-    places: dict[str, int] = {}
+    indexes: dict[str, int] = {}
     rows: list[tuple[int, int, int]] = []
     size_bytes = 0
     for name, own in ranges.items():
         for offset, length_bytes in own:
             for start in _piece_starts(length_bytes):
-                piece_bytes = min(PIECE_BYTES_MAX, length_bytes - start)
-                is_full = len(rows) >= CACHE_ROWS_MAX or len(places) >= NAMES_MAX
-                if is_full or size_bytes + piece_bytes > PIECE_BYTES_MAX:
-                    yield ReadCached(tuple(places), tuple(rows))
-                    places = {}
+                chunk_bytes = min(PIECE_BYTES_MAX, length_bytes - start)
+                is_full = len(rows) >= CACHE_ROWS_MAX or len(indexes) >= NAMES_MAX
+                if is_full or size_bytes + chunk_bytes > PIECE_BYTES_MAX:
+                    yield ReadCached(tuple(indexes), tuple(rows))
+                    indexes = {}
                     rows = []
                     size_bytes = 0
-                rows.append((places.setdefault(name, len(places)), offset + start, piece_bytes))
-                size_bytes += piece_bytes
+                rows.append((indexes.setdefault(name, len(indexes)), offset + start, chunk_bytes))
+                size_bytes += chunk_bytes
     if rows:
-        yield ReadCached(tuple(places), tuple(rows))
+        yield ReadCached(tuple(indexes), tuple(rows))
 
 
 def _piece_starts(length_bytes: int) -> range:
     return range(0, max(1, length_bytes), PIECE_BYTES_MAX)
 
 
-def _join_pieces(ranges: Sequence[tuple[int, int]], pieces: list[bytes]) -> list[bytes]:
-    if len(pieces) == len(ranges):
-        return pieces
-    following = iter(pieces)
+def _join_pieces(ranges: Sequence[tuple[int, int]], chunks: list[bytes]) -> list[bytes]:
+    if len(chunks) == len(ranges):
+        return chunks
+    following = iter(chunks)
     return [b"".join(next(following) for _ in _piece_starts(length)) for _, length in ranges]

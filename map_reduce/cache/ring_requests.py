@@ -52,15 +52,15 @@ class CacheRequests:
         members = list(self._members())
         for start in range(0, len(keys), CACHE_KEYS_MAX):
             request = partial(FindCached, tuple(keys[start : start + CACHE_KEYS_MAX]))
-            answers = self._pages(members, request, CachedBlocks)
-            members = list(answers)
-            yield from (ref for pages in answers.values() for page in pages for ref in page.rows)
+            replies = self._pages(members, request, CachedBlocks)
+            members = list(replies)
+            yield from (ref for pages in replies.values() for page in pages for ref in page.rows)
 
     def find_journals(self, prefix: str) -> Iterator[BlockRef]:
         """Yield the blocks of the call journals whose names start with ``prefix``, once per
         copy."""
-        answers = self._pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
-        return (ref for pages in answers.values() for page in pages for ref in page.rows)
+        replies = self._pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
+        return (ref for pages in replies.values() for page in pages for ref in page.rows)
 
     def groups(self) -> dict[Member, list[CacheGroups]]:
         """Return the cache groups of each member that responds."""
@@ -92,16 +92,16 @@ class CacheRequests:
     def sort_by_cost(self, members: Sequence[Member]) -> list[Member]:
         """Return members in query order: this node first, and unresponsive members last."""
         peers = self._peers
-        return sorted(members, key=lambda one: (one != peers.me, peers.is_silent(one.address)))
+        return sorted(members, key=lambda peer: (peer != peers.me, peers.is_silent(peer.address)))
 
     def _tell_all(self, requests: Iterable[Message]) -> list[Member]:
         """Send each request to all members, and return the members that did not confirm them
         all."""
-        members = answering = list(self._members())
+        members = responsive = list(self._members())
         for request in requests:
-            replies = self.ask(dict.fromkeys(answering, request))
-            answering = [member for member, reply in replies.items() if isinstance(reply, Done)]
-        return sorted({*members} - {*answering})
+            replies = self.ask(dict.fromkeys(responsive, request))
+            responsive = [member for member, reply in replies.items() if isinstance(reply, Done)]
+        return sorted({*members} - {*responsive})
 
     def close(self) -> None:
         self._parallel.close()
@@ -113,13 +113,13 @@ class CacheRequests:
         skips = dict.fromkeys(members, 0)
         while skips:
             replies = self.ask({member: request(skip) for member, skip in skips.items()})
-            asked = skips
+            previous_skips = skips
             skips = {}
             for member, reply in replies.items():
                 if isinstance(reply, kind):
                     pages.setdefault(member, []).append(reply)
                     if reply.more and reply.rows:
-                        skips[member] = asked[member] + len(reply.rows)
+                        skips[member] = previous_skips[member] + len(reply.rows)
         return pages
 
     def ask(self, requests: Mapping[Member, Message]) -> dict[Member, Message]:

@@ -123,17 +123,18 @@ class CacheService:
         if not all(map(names.is_cache_block, message.names)):
             return No("not all of these are blocks of the cache")
         parts: list[bytes | None] = []
-        for place, offset, length_bytes in message.rows:
+        for name_index, offset, length_bytes in message.rows:
             try:
-                parts.append(self._store.read(message.names[place], offset, length_bytes)[0])
-            except (BlockMissingError, OSError):  # the sender asks another node
+                parts.append(self._store.read(message.names[name_index], offset, length_bytes)[0])
+            except (BlockMissingError, OSError):
+                # The sender will try another node.
                 parts.append(None)
         return CachedRanges(tuple(parts))
 
     def _evict(self) -> None:
         """Evict entries from all nodes, in the order that ``eviction_order.py`` defines."""
-        answers = self._requests.groups().values()
-        elsewhere = [group for pages in answers for page in pages for group in page.rows]
+        replies = self._requests.groups().values()
+        elsewhere = [group for pages in replies for page in pages for group in page.rows]
         counts = [state.answer_evictions for state in self._requests.states().values()]
         next_count = max([self._answer_evictions, *counts]) + 1
         now_s = time.time()

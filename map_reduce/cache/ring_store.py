@@ -289,15 +289,16 @@ class RingStore:
 
     def _survey(self) -> tuple[list[tuple[str, JobUsage]], list[int]]:
         """Return the usage of each group on each node, and each node's size limit in MiB."""
-        answers = self._requests.groups().values()
-        if not answers:
+        replies = self._requests.groups().values()
+        if not replies:
             raise Unreachable("no node answers; `map-reduce ring` shows what is wrong")
-        parts = [group for pages in answers for page in pages for group in page.rows]
+        parts = [group for pages in replies for page in pages for group in page.rows]
         labels = {part.id: part.label for part in parts if part.label}
-        return [
+        usages = [
             (
                 part.id,
                 JobUsage(labels.get(part.id, ""), part.entries, part.size_bytes, part.used_at_s),
             )
             for part in parts
-        ], [pages[0].limit_mb for pages in answers]
+        ]
+        return usages, [pages[0].limit_mb for pages in replies]

@@ -241,20 +241,20 @@ def _check_builds(nodes: Iterable[NodeStatus], origin: ClusterOrigin) -> Iterato
 
     A client with a different build is not a problem, because clients are upgraded last.
     """
-    places: dict[str, list[Member]] = {}
+    by_build: dict[str, list[Member]] = {}
     for node in nodes:
         build = describe_build(node.version, node.code_digest)
-        places.setdefault(build, []).append(node.member)
+        by_build.setdefault(build, []).append(node.member)
     own = describe_this_build()
     advice = f"to give the nodes this machine's version, {upgrade_nodes(origin)}"
-    if len(places) > 1:
-        lines = [f"{build} on {list_nodes(places[build])}" for build in sorted(places)]
+    if len(by_build) > 1:
+        lines = [f"{build} on {list_nodes(by_build[build])}" for build in sorted(by_build)]
         text = "\n           ".join(["the nodes run different versions:", *lines])
         yield CheckResult(text, 1, advice)
-    elif own in places:
+    elif own in by_build:
         yield CheckResult(f"the nodes run map-reduce {own}, as this machine does")
-    elif places:
-        text = f"the nodes run map-reduce {min(places)}, and this machine has {own}"
+    elif by_build:
+        text = f"the nodes run map-reduce {min(by_build)}, and this machine has {own}"
         yield CheckResult(f"{text}\n         they are compatible; {advice}", is_note=True)
 
 

@@ -222,14 +222,14 @@ class _NumberedFields(list[Any]):
     __slots__ = ("record",)
     record: Any
 
-    def __getitem__(self, at: Any) -> Any:
-        if type(at) is slice:
-            start, stop = (end - 1 if end and end > 0 else end for end in (at.start, at.stop))
-            return list.__getitem__(self, slice(start, stop, at.step))
-        if not at:
+    def __getitem__(self, index: Any) -> Any:
+        if type(index) is slice:
+            start, stop = (end - 1 if end and end > 0 else end for end in (index.start, index.stop))
+            return list.__getitem__(self, slice(start, stop, index.step))
+        if not index:
             return self.record
         try:
-            return list.__getitem__(self, at - 1 if at > 0 else at)
+            return list.__getitem__(self, index - 1 if index > 0 else index)
         except IndexError:
             return ""
 

@@ -92,8 +92,8 @@ def load_function(text: str, role: str, notation: Notation = PLAIN) -> Callable[
         several: Mapping[str, Any] = {part: load_function(part, role) for part in parts}
         combined: Callable[..., Any] = reducers.as_reducer(several)
         return combined
-    if role in READY_MADE and (ready := _ready_made(text, role, notation)) is not None:
-        return ready
+    if role in READY_MADE and (built_in := _ready_made(text, role, notation)) is not None:
+        return built_in
     if REFERENCE.fullmatch(text):
         return _load_reference(text, role)
     if is_lambda(text) or uses_names(text, PARAMETERS.get(role, RECORD_NAMES)):
@@ -122,12 +122,12 @@ def split_reducers(text: str) -> list[str]:
         return [text]
     parts = [""]
     depth = 0
-    for piece in re.findall(r"""'[^']*'|"[^"]*"|.""", text, re.DOTALL):
-        depth += (piece in "([{") - (piece in ")]}")
-        if piece == "," and not depth:
+    for token in re.findall(r"""'[^']*'|"[^"]*"|.""", text, re.DOTALL):
+        depth += (token in "([{") - (token in ")]}")
+        if token == "," and not depth:
             parts.append("")
         else:
-            parts[-1] += piece
+            parts[-1] += token
     return [part.strip() for part in parts]
 
 

@@ -48,7 +48,7 @@ def _wait_for(node: int) -> int:
             continue
         # waitpid() raises ChildProcessError if there are no more children.
         with contextlib.suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == node:
-                    status = os.waitstatus_to_exitcode(ended[1])
+            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+                if exited[0] == node:
+                    status = os.waitstatus_to_exitcode(exited[1])
                     return status if status >= 0 else 128 - status

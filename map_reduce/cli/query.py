@@ -270,7 +270,7 @@ class Query:
         # This is imported lazily, because plain jobs do not need it.
         from map_reduce.reducers.figures import FigureWithNone
 
-        figures: dict[str, Any] = {
+        aggregates: dict[str, Any] = {
             f"--reduce {name or self._options.reduce}": (
                 (2, part) if part in _COUNTING else FigureWithNone(1, part)
             )
@@ -278,7 +278,9 @@ class Query:
         }
         keeps_missing = not self._convert and bool(self._text_reducer or self._is_total)
         rows = self._read_values(pairs, for_aggregate=True, keeps_missing=keeps_missing)
-        return rows.aggregate(0, **figures).map(partial(steps.row_as_pair, tuple(self._reducers)))
+        return rows.aggregate(0, **aggregates).map(
+            partial(steps.row_as_pair, tuple(self._reducers))
+        )
 
     def _read_values(self, pairs: Pipeline[Any], **options: bool) -> Pipeline[Any]:
         """Add a step that converts the pairs' values to numbers, and counts missing values."""
@@ -304,7 +306,8 @@ class Query:
 
     def _select(self, records: Pipeline[Any]) -> Pipeline[Any]:
         """Add the steps that extract ``--key`` and ``--value`` from the records."""
-        key, value = self._key, self._value
+        key = self._key
+        value = self._value
         if key is None and value is None:
             if self._reduce is None:
                 return records

@@ -215,8 +215,8 @@ class WithNumber:
 
 def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
     """Convert a row from ``aggregate`` to a ``(key, value)`` pair. A sole reducer is named ""."""
-    key, *figures = row.values()
-    return key, figures[0] if names == ("",) else dict(zip(names, figures, strict=True))
+    key, *aggregates = row.values()
+    return key, aggregates[0] if names == ("",) else dict(zip(names, aggregates, strict=True))
 
 
 class RankingOfTexts(Reducer):

@@ -80,7 +80,7 @@ def _node(node: NodeStatus) -> dict[str, Any]:
         "version": node.version,
         "code_digest": node.code_digest,
         "up_s": round(node.up_s, 3),
-        "problems": [{"word": word.word, "text": word.text} for word in node.problems],
+        "problems": [{"word": problem.word, "text": problem.text} for problem in node.problems],
         **usage_fields(node),
     }
 

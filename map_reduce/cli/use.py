@@ -79,8 +79,8 @@ def _remember(
     if route is not None and not isinstance(identity, Certificates):
         raise ConfigError("--through needs a client's certificates; add --certs FOLDER")
     if nodes:
-        ask = partial(_ask_ring, entries, identity, route, nodes)
-        cluster_id, members = _await_ring(ask)
+        query = partial(_ask_ring, entries, identity, route, nodes)
+        cluster_id, members = _await_ring(query)
     else:
         cluster_id, members = _ask_ring(entries, identity, route, None, None)
     path = cluster_file_path()
@@ -93,7 +93,7 @@ def _remember(
     )
 
 
-def _await_ring(ask: Callable[[float], _Ring]) -> _Ring:
+def _await_ring(query: Callable[[float], _Ring]) -> _Ring:
     """Call ``query`` with the deadline repeatedly, until it returns a ring.
 
     Raises the same errors as :func:`_remember`.
@@ -102,7 +102,7 @@ def _await_ring(ask: Callable[[float], _Ring]) -> _Ring:
     problem = ClusterError("its nodes are too slow to answer")
     while time.monotonic() < until_s:
         try:
-            return ask(until_s)
+            return query(until_s)
         except ClusterError as error:
             if isinstance(error, NoNodeError) and error.ssh_problems and error.untrusted:
                 raise

@@ -175,7 +175,7 @@ def decode_index(data: bytes) -> FileIndex | None:
 
 def to_columns(rows: Sequence[IndexRow]) -> list[array[int]]:
     """Transpose index entries into the column arrays that start a :class:`FileIndex`."""
-    return [array(kind, [row[at] for row in rows]) for at, kind in enumerate(_COLUMN_TYPES)]
+    return [array(kind, [row[field] for row in rows]) for field, kind in enumerate(_COLUMN_TYPES)]
 
 
 def _swap_if_big_endian(column: array[int]) -> array[int]:

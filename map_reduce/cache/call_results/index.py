@@ -29,13 +29,13 @@ LARGE_GROUP = 16
 class _HashTable:
     """A hash table that maps hash values to slots. The slots in a bucket form a linked list."""
 
-    def __init__(self, hashes: array[int], left_out: int = -1) -> None:
+    def __init__(self, hashes: array[int], excluded: int = -1) -> None:
         self.hashes = hashes
         self.size = size = len(hashes) | 1
         self.heads = heads = array("i", [NO_SLOT]) * size
         self.links = links = array("i", [NO_SLOT]) * size
         for slot, value in enumerate(hashes):
-            if value != left_out:
+            if value != excluded:
                 bucket = value % size
                 links[slot] = heads[bucket]
                 heads[bucket] = slot
@@ -111,7 +111,7 @@ class AnswerIndex:
 
     def _select_from_any_origin(self, key: AnswerKey) -> int:
         if self._by_item is None:
-            self._by_item = _HashTable(self._item_hashes, left_out=NEEDS_ORIGIN)
+            self._by_item = _HashTable(self._item_hashes, excluded=NEEDS_ORIGIN)
         value = hash_item(key.digest)
         groups = self._item_groups
         slots: Sequence[int] | None = groups.get(value)
@@ -142,8 +142,8 @@ class AnswerIndex:
         is_last_choice = is_in_journal and self._item_hashes[slot] != NEEDS_ORIGIN
         return is_last_choice, self._numbers[slot], is_in_journal, self.ids[slot]
 
-    def _pick(self, slots: Sequence[int], place: int, rejected: Collection[int]) -> int:
-        for slot in slots[place : place + len(rejected) + 1]:
+    def _pick(self, slots: Sequence[int], start: int, rejected: Collection[int]) -> int:
+        for slot in slots[start : start + len(rejected) + 1]:
             if self.ids[slot] not in rejected:
                 return slot
         return NO_SLOT

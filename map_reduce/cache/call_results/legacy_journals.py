@@ -63,12 +63,12 @@ def index_journal(name: str, data: bytes) -> tuple[JournalDecoder, FileIndex] | 
     sizes = [*map(len, journal.rows)]
     # The rows are at the end of the file.
     offsets = accumulate(sizes, initial=len(data) - sum(sizes))
-    in_order = sorted(zip(rows, offsets, sizes, strict=False), key=lambda one: one[0].number)
+    in_order = sorted(zip(rows, offsets, sizes, strict=False), key=lambda item: item[0].number)
     described = []
     kept_offsets = array("I")
-    for place, (row, offset, size_bytes) in enumerate(in_order):
+    for position, (row, offset, size_bytes) in enumerate(in_order):
         if not row.has_failed:
-            answer_id = row.answer_id or make_answer_id(f"{name} {place}".encode())
+            answer_id = row.answer_id or make_answer_id(f"{name} {position}".encode())
             described.append(describe_row(row, answer_id, size_bytes))
             kept_offsets.append(offset)
     token_set = identify_tokens(journal.tokens)

@@ -64,13 +64,13 @@ class AnswerReader:
             for _ in range(READS_MAX - 1):
                 if not repeats:
                     break
-                places = [*repeats]
+                positions = [*repeats]
                 found, again = self._find_once(index, [*repeats.values()])
-                if len(found) < len(places):
-                    del answers[places[len(found)] :]
-                for place, answer in zip(places, found, strict=False):
-                    answers[place] = answer
-                repeats = {places[at]: key for at, key in again.items()}
+                if len(found) < len(positions):
+                    del answers[positions[len(found)] :]
+                for position, answer in zip(positions, found, strict=False):
+                    answers[position] = answer
+                repeats = {positions[at]: key for at, key in again.items()}
             return answers
 
     def _load(self) -> AnswerIndex:

@@ -94,7 +94,7 @@ def find_closed(targets: Iterable[tuple[str, int]]) -> list[tuple[str, int, str]
 
 def unpack_wheel(wheel: Path, prefix: Path, packages: Path) -> None:
     """Install a wheel, including its scripts, into the virtual environment ``prefix``."""
-    places = {"purelib": packages, "platlib": packages, "scripts": prefix / "bin", "data": prefix}
+    folders = {"purelib": packages, "platlib": packages, "scripts": prefix / "bin", "data": prefix}
     with zipfile.ZipFile(wheel) as archive:
         for entry in archive.infolist():
             top, *below = entry.filename.split("/")
@@ -106,7 +106,7 @@ def unpack_wheel(wheel: Path, prefix: Path, packages: Path) -> None:
                 )
             target = packages / entry.filename
             if top.endswith(".data") and len(below) > 1:
-                target = places.get(below[0], prefix / "include").joinpath(*below[1:])
+                target = folders.get(below[0], prefix / "include").joinpath(*below[1:])
             target.parent.mkdir(parents=True, exist_ok=True)
             with archive.open(entry) as source, open(target, "wb") as file:
                 shutil.copyfileobj(source, file)
@@ -437,10 +437,10 @@ def answer_requests() -> None:
         try:
             _reply(result=getattr(agent, request)(**arguments))
         except (StepError, OSError) as error:
-            cure = (
+            hint = (
                 "; correct that, or choose another --folder" if isinstance(error, OSError) else ""
             )
-            _reply(error=f"{error}{cure}")
+            _reply(error=f"{error}{hint}")
             if "files" in arguments:
                 # Stop, because the files' unread bytes would be parsed as requests.
                 return

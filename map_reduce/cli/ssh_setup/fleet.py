@@ -73,7 +73,7 @@ class Fleet:
             if earlier := self._connections.get(name):
                 earlier.close()
             self._connections[name] = SshConnection(self._deployment, host)
-        told = self.request(
+        reply = self.request(
             name,
             "inspect",
             name=name,
@@ -82,7 +82,7 @@ class Fleet:
             address=host.address,
             port=self._deployment.port,
         )
-        return msgspec.convert(told, HostFacts)
+        return msgspec.convert(reply, HostFacts)
 
     def request(
         self, name: str, request: str, files: Sequence[Path] = (), /, **arguments: Any

@@ -50,8 +50,8 @@ def await_health(
     """
     addresses = [Address(host.address, deployment.port) for host in hosts]
     until_s = time.monotonic() + wait_s
-    tell_at_s = time.monotonic() + TELL_INTERVAL_S
-    told = ""
+    report_at_s = time.monotonic() + TELL_INTERVAL_S
+    reported = ""
     with contextlib.ExitStack() as stack:
         # All polls share one session, since opening it can require an ssh login.
         session = None
@@ -71,10 +71,10 @@ def await_health(
                 findings = diagnose_ring(report, len(hosts), complete=complete)
             if not findings or time.monotonic() >= until_s:
                 return [*map(_describe, findings)]
-            if time.monotonic() >= tell_at_s and findings[0].description != told:
-                tell_at_s = time.monotonic() + TELL_INTERVAL_S
-                told = findings[0].description
-                show(f"still waiting: {told}")
+            if time.monotonic() >= report_at_s and findings[0].description != reported:
+                report_at_s = time.monotonic() + TELL_INTERVAL_S
+                reported = findings[0].description
+                show(f"still waiting: {reported}")
             time.sleep(POLL_S)
 
 

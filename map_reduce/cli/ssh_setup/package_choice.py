@@ -127,9 +127,9 @@ class PackageChoice:
                 obstacles.append(conflict)
             else:
                 here = [*_read_needs(self._installed[name], "", {})]
-                wheels, lacks = self._fetch_missing([n for n in needs if n[1] not in here], name)
+                wheels, errors = self._fetch_missing([n for n in needs if n[1] not in here], name)
                 self.chosen |= wheels
-                self.notes += lacks
+                self.notes += errors
         sources, unavailable = self._find_sources(names)
         self.chosen |= sources
         self.notes += [f"not sent: {obstacle}" for obstacle in obstacles + unavailable]
@@ -147,12 +147,12 @@ class PackageChoice:
                 continue
             is_as_here = name in self._installed and self._installed[name].version == other.version
             if not is_as_here and not need.specifier.contains(other.version, prereleases=True):
-                cure = (
+                hint = (
                     "change them" if owner == OWN_NAME else f"change them, or add {owner} to them"
                 )
                 yield (
                     f"{owner} needs {name}{need.specifier}, but the requirements specify "
-                    f"{other.version}; {cure}"
+                    f"{other.version}; {hint}"
                 )
 
     def _fetch_missing(

@@ -241,17 +241,17 @@ def blame_closed_ports(closed: Iterable[ClosedPort], running: Collection[str]) -
     Return an error message for each excluded host. A host with a running node is chosen only if the
     host at the other end of the connection also has one.
     """
-    left = list(closed)
+    remaining = list(closed)
     blamed = {}
-    while left:
-        counts = Counter(name for link in left for name in (link.target, link.source))
+    while remaining:
+        counts = Counter(name for link in remaining for name in (link.target, link.source))
         host = max(counts, key=lambda name: (name not in running, counts[name]))
-        link = next(link for link in left if host in (link.source, link.target))
+        link = next(link for link in remaining if host in (link.source, link.target))
         blamed[host] = (
             f"port {link.port} of {link.target} is closed to {link.source} ({link.reason}); allow "
             "it in the firewalls, or specify another address, as in HOST=ADDRESS"
         )
-        left = [link for link in left if host not in (link.source, link.target)]
+        remaining = [link for link in remaining if host not in (link.source, link.target)]
     return blamed
 
 

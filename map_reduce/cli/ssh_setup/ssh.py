@@ -150,18 +150,18 @@ def explain_exit(deployment: Deployment, host: SshHost, status: int, output: str
         )
     cause = find_cause(output, status)
     if status != SSH_FAILED_STATUS:
-        cure = f"check that ssh {name} true works"
+        hint = f"check that ssh {name} true works"
         if host.init:
-            cure += ", and that the Bash profile does not exit in a login shell without a terminal"
-        return HostError(f"its command exited ({cause}); {cure}")
+            hint += ", and that the Bash profile does not exit in a login shell without a terminal"
+        return HostError(f"its command exited ({cause}); {hint}")
     if refusal := explain_refusal(name, output, cause):
         return HostError(refusal)
-    cure = f"check that the host is on, and that ssh {name} works"
+    hint = f"check that the host is on, and that ssh {name} works"
     if os.path.isfile(name):
-        cure = f"for a file of hosts, use --hosts {name}"
+        hint = f"for a file of hosts, use --hosts {name}"
     elif "Could not resolve" in cause:
-        cure = "correct the name, or describe the host in ~/.ssh/config"
-    return HostUnreachableError(f"cannot be reached ({cause}); {cure}")
+        hint = "correct the name, or describe the host in ~/.ssh/config"
+    return HostUnreachableError(f"cannot be reached ({cause}); {hint}")
 
 
 class SshConnection:
@@ -252,18 +252,18 @@ class SshConnection:
         # Make later requests fail immediately too.
         self._replies.put(None)
         if (status := self._await_end()) < 0:
-            cure = ", and that its --init line finishes" if self._host.init else ""
-            return self._explain_delay(f"no answer within {limit_s:g} s", cure)
+            hint = ", and that its --init line finishes" if self._host.init else ""
+            return self._explain_delay(f"no answer within {limit_s:g} s", hint)
         self._errors.seek(0)
         output = (self._errors.read() or self._last_output).decode(errors="replace")
         if status == SSH_FAILED_STATUS and (cause := explain_timeout(output, self._timeout_s)):
             return self._explain_delay(cause, f"; {RAISE_TIMEOUT}")
         return explain_exit(self._deployment, self._host, status, output)
 
-    def _explain_delay(self, cause: str, cure: str) -> HostError:
+    def _explain_delay(self, cause: str, hint: str) -> HostError:
         return HostUnreachableError(
             f"cannot be reached ({cause}); check that the host is on, and that ssh "
-            f"{self._host.name} works{cure}{self._config.advise_on_masters()}"
+            f"{self._host.name} works{hint}{self._config.advise_on_masters()}"
         )
 
     def _await_end(self) -> int:

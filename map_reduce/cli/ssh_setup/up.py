@@ -64,7 +64,8 @@ class Rollout:
 
     def run(self, named: Sequence[str]) -> list[str]:
         """Run all steps, and return the ring's remaining problems."""
-        fleet, known = self._fleet, {host.name for host in self._deployment.hosts}
+        fleet = self._fleet
+        known = {host.name for host in self._deployment.hosts}
         fleet.connect()
         if self._leave_out_taken_hosts() and not fleet.running:
             # The user is unlikely to want a second cluster next to the existing one.
@@ -95,7 +96,8 @@ class Rollout:
 
     def _leave_out_taken_hosts(self) -> bool:
         """Exclude the hosts whose port another cluster uses, and return whether there are any."""
-        fleet, errors = self._fleet, dict[str, HostError]()
+        fleet = self._fleet
+        errors = dict[str, HostError]()
         for name in fleet.usable:
             if other := (facts := fleet.facts[name]).other_cluster:
                 text = planning.describe_other_cluster(name, facts, self._deployment.port)
@@ -103,7 +105,8 @@ class Rollout:
         return bool(errors)
 
     def _check_addresses(self) -> None:
-        fleet, owners = self._fleet, dict[str, str]()
+        fleet = self._fleet
+        owners = dict[str, str]()
         for name, host in fleet.hosts.items():
             owner = owners.setdefault(host.address, name)
             if name in fleet.failures:
@@ -118,7 +121,8 @@ class Rollout:
     def _check_ports(self) -> None:
         """Exclude hosts that this machine or other hosts cannot reach, before they join the
         ring."""
-        fleet, ports = self._fleet, self._deployment.ports
+        fleet = self._fleet
+        ports = self._deployment.ports
         closed: list[ClosedPort] = []
         closed_here: dict[str, list[tuple[str, int, str]]] = {}
 
@@ -146,7 +150,8 @@ class Rollout:
 
     def _choose_way(self, closed: dict[str, list[tuple[str, int, str]]]) -> None:
         """If ports are closed to this machine, use an ssh tunnel, or else exclude their hosts."""
-        fleet, ports = self._fleet, self._deployment.ports
+        fleet = self._fleet
+        ports = self._deployment.ports
         count = sum(map(len, closed.values()))
         if count and (
             problem := check_forwarding(self._deployment, [fleet.hosts[n] for n in closed])
@@ -164,7 +169,8 @@ class Rollout:
 
     def _prepare_all(self, known: set[str]) -> None:
         """Install missing software and certificates, and save the flags and the usable hosts."""
-        fleet, earlier = self._fleet, read_deployment()
+        fleet = self._fleet
+        earlier = read_deployment()
         with tempfile.TemporaryDirectory(prefix="map-reduce-up-") as folder:
             self._build_releases(Path(folder))
             # Save the hosts first, so that `down` finds all of them after Ctrl-C.
@@ -177,7 +183,8 @@ class Rollout:
             save_deployment(earlier)
 
     def _build_releases(self, folder: Path) -> None:
-        fleet, path = self._fleet, self._deployment.requirements
+        fleet = self._fleet
+        path = self._deployment.requirements
         for platform in {fleet.facts[name].platform for name in fleet.usable}:
             names = [name for name in fleet.usable if fleet.facts[name].platform == platform]
             self._show(f"collecting the packages for {platform.machine}")
@@ -208,7 +215,8 @@ class Rollout:
 
     def _prepare(self, name: str) -> None:
         """Install packages and certificates on a host, without disturbing its running node."""
-        fleet, facts = self._fleet, self._fleet.facts[name]
+        fleet = self._fleet
+        facts = fleet.facts[name]
         release = self._releases[facts.platform]
         certificates = read_certificates(node_certs_folder(fleet.hosts[name]))
         setup = self._setup(name)
@@ -237,7 +245,8 @@ class Rollout:
         A host keeps its previous flags until the new ones have worked, so that ``down`` can still
         log in.
         """
-        fleet, earlier = self._fleet, {host.name: host for host in read_deployment().hosts}
+        fleet = self._fleet
+        earlier = {host.name: host for host in read_deployment().hosts}
         hosts = tuple(
             host if name in fleet.facts else earlier.get(name, host)
             for name, host in fleet.hosts.items()
@@ -261,7 +270,8 @@ class Rollout:
         self._fleet.request(name, "remove_other_releases", release=setup.release)
 
     def _start_with(self, name: str, setup: NodeSetup) -> None:
-        fleet, deployment = self._fleet, self._deployment
+        fleet = self._fleet
+        deployment = self._deployment
         own = {
             "MR_HOST": fleet.hosts[name].address,
             "MR_PORT": str(deployment.ports[0]),

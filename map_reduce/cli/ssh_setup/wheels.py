@@ -116,13 +116,14 @@ def _list_package(name: str, package: Distribution) -> Contents:
     made_on_host = {f"bin/{entry.name}" for entry in package.entry_points}
     for entry in package.files or ():
         path = Path(str(entry.locate()))
-        place = str(entry).removeprefix(PREFIX_FROM_PACKAGES)
-        if path.suffix == ".pyc" or place.startswith(("../", "/")) or not path.is_file():
+        relative = str(entry).removeprefix(PREFIX_FROM_PACKAGES)
+        if path.suffix == ".pyc" or relative.startswith(("../", "/")) or not path.is_file():
             continue
-        if place == str(entry):
-            files[place] = path
-        elif place not in made_on_host:
-            files[f"{name}.data/data/{place}"] = _detach(path) if place[:4] == "bin/" else path
+        if relative == str(entry):
+            files[relative] = path
+        elif relative not in made_on_host:
+            is_script = relative[:4] == "bin/"
+            files[f"{name}.data/data/{relative}"] = _detach(path) if is_script else path
     return files
 
 
