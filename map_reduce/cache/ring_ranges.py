@@ -61,8 +61,7 @@ def _read_from(
 
 
 def _make_requests(ranges: BlockRanges) -> Iterator[ReadCached]:
-    """Yield read requests that stay within the message limits. Long ranges are split into
-    chunks."""
+    """Yield read requests within the message limits, splitting long ranges into chunks."""
     indexes: dict[str, int] = {}
     rows: list[tuple[int, int, int]] = []
     size_bytes = 0

@@ -57,8 +57,7 @@ class CacheRequests:
             yield from (ref for pages in replies.values() for page in pages for ref in page.rows)
 
     def find_journals(self, prefix: str) -> Iterator[BlockRef]:
-        """Yield the blocks of the call journals whose names start with ``prefix``, once per
-        copy."""
+        """Yield the call journal blocks whose names start with ``prefix``, once per copy."""
         replies = self._pages(self._members(), partial(FindJournals, prefix), CachedBlocks)
         return (ref for pages in replies.values() for page in pages for ref in page.rows)
 
@@ -95,8 +94,7 @@ class CacheRequests:
         return sorted(members, key=lambda peer: (peer != peers.me, peers.is_silent(peer.address)))
 
     def _tell_all(self, requests: Iterable[Message]) -> list[Member]:
-        """Send each request to all members, and return the members that did not confirm them
-        all."""
+        """Send each request to all members, and return the members that failed to confirm one."""
         members = responsive = list(self._members())
         for request in requests:
             replies = self.ask(dict.fromkeys(responsive, request))

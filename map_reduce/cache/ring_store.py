@@ -248,8 +248,7 @@ class RingStore:
         self._writer.put_copy(BlockRef(block, size_bytes, digest_of_file(path)), path)
 
     def _group(self, owner: EntryOwner, kind: EntryKind, size_bytes: int) -> str:
-        """Return the id of one of the job's groups with space for an entry, creating it if
-        needed."""
+        """Return the id of a group of the job with space for an entry, creating one if needed."""
         with self._lock:
             group = self._groups.get((owner.job_id, kind))
             if group is not None and group.size_bytes + size_bytes <= self._group_bytes_max:

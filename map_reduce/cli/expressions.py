@@ -171,8 +171,7 @@ class Inline:
         return _called(self._result) == "str"
 
     def name_results(self) -> tuple[str, ...]:
-        """Return a column name for each cell of the result, such as ``city`` for
-        ``row["city"]``."""
+        """Return a column name for each result cell, such as ``city`` for ``row["city"]``."""
         return _name_cells(self._result)
 
     def list_numbers(self, *, with_value: bool) -> list[int | str]:

@@ -64,7 +64,7 @@ def prepare_output(options: argparse.Namespace) -> None:
             )
     if header and folder is None:
         raise ConfigError("--write-header is for saved files: add --output FOLDER --format csv")
-    # Without --format, the job's own format applies, so the header cannot be rejected yet.
+    # Without --format, the job's own format applies, so only the header itself is checked.
     check_header(header, format or "csv")
     saving = choose_save_options(options)
     if saving != SaveOptions() and (folder is None or options.by is not None):
@@ -125,8 +125,7 @@ def save_output(
 
 
 def check_bad_records_file(path: str | None) -> None:
-    """Raise OutputError if bad records cannot be saved at ``path``. Call this before a job
-    starts."""
+    """Check, before a job starts, that the bad records file is writable. Raises OutputError."""
     if path is None:
         return
     file = Path(path).absolute()

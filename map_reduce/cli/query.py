@@ -36,8 +36,7 @@ _CODE = re.compile(r"""\b(?:row|f|line)[\[.)]|\$\w|"|\(\)|\*\s*\d|^\s*lambda\b|(
 
 _CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
-"""Reducers, and names in a reducer expression, whose values are converted to numbers if possible.
-"""
+"""Names of reducers, or in reducer expressions, that make values convert to numbers if possible."""
 
 _TABLES = ("csv", "excel", "parquet")
 """Input formats whose records are always rows with named columns."""
@@ -101,8 +100,7 @@ class Query:
 
     @property
     def has_results_of_job(self) -> bool:
-        """Whether the query is a plain job apart from ``--where``, and so saves files like a
-        job."""
+        """Whether the query is a plain job apart from ``--where``, and saves files like one."""
         has_functions = self._map is not None and self._reduce is not None
         return has_functions and not (self._options.total or self._has_values_as_text)
 

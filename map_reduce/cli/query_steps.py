@@ -89,8 +89,7 @@ class KeyAndValue:
 
 @dataclass(frozen=True)
 class HalfOfPairs:
-    """Extracts the keys (``half`` is 0) or the values (``half`` is 1) from a built-in map's
-    pairs."""
+    """Extracts the keys (``half=0``) or the values (``half=1``) from a built-in map's pairs."""
 
     function: Callable[[Any, Any], Any]
     half: int
@@ -220,8 +219,7 @@ def row_as_pair(names: tuple[Any, ...], row: dict[str, Any]) -> tuple[Any, Any]:
 
 
 class RankingOfTexts(Reducer):
-    """Wraps a reducer such as ``max``, and warns if its strings would rank differently as
-    numbers."""
+    """Wraps a reducer such as ``max``, and warns if strings would rank differently as numbers."""
 
     def __init__(self, ranking: Reducer, checks: TextChecks) -> None:
         super().__init__(ranking.name)

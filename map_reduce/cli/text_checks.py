@@ -84,8 +84,7 @@ class TextChecks:
         return result
 
     def order(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Call ``min``, ``max`` or ``sorted`` without ``key=``, and warn if numbers are
-        misordered."""
+        """Call ``min``, ``max`` or ``sorted`` (no ``key=``), and warn if it misorders numbers."""
         if len(arguments) == 1:
             arguments = (list(arguments[0]),)
         result = function(*arguments, **keywords)

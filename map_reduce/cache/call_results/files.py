@@ -95,8 +95,7 @@ class FileBuilder:
         self.size_bytes += INDEX_ROW_BYTES + len(data)
 
     def write(self, scratch: Path) -> tuple[Path, int]:
-        """Write the file into the folder ``scratch``, and return its path and the size of its
-        index.
+        """Write the result file into ``scratch``, and return its path and the size of its index.
 
         Raises:
             OSError: the file cannot be written.

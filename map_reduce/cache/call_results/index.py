@@ -132,8 +132,7 @@ class AnswerIndex:
         return in_order
 
     def _rank(self, slot: int) -> tuple[bool, int, bool, int]:
-        """Return a slot's sort key, which is stable across merges and keeps equal items in
-        order."""
+        """Return a slot's sort key, which merges do not change. Equal items keep their order."""
         # The function is not called for an item whose result is in a journal. So if a result file
         # also has a result for the item, that result is the older one, and a release that reads
         # only journals has repeated the call. However, results that depend on their origin each

@@ -18,8 +18,7 @@ RENEW_WITHIN_DAYS = 30
 
 
 def issue_certificates(hosts: Iterable[SshHost], show: Callable[[str], None]) -> Path:
-    """Issue missing certificates, renew expiring ones, and return this user's certificate
-    folder."""
+    """Issue missing certificates, renew expiring ones, and return the user's certificate folder."""
     folder = certs_folder()
     if not (folder / authority.AUTHORITY_KEY_NAME).exists():
         authority.make_authority(folder)

@@ -119,8 +119,7 @@ class Rollout:
                 fleet.fail(name, HostError(f"{text}; specify its address, as in {name}=ADDRESS"))
 
     def _check_ports(self) -> None:
-        """Exclude hosts that this machine or other hosts cannot reach, before they join the
-        ring."""
+        """Exclude hosts that this machine or other hosts cannot reach, to protect the ring."""
         fleet = self._fleet
         ports = self._deployment.ports
         closed: list[ClosedPort] = []
@@ -288,8 +287,7 @@ class Rollout:
         fleet.say(name, f"runs a node at {deployment.node_address(fleet.hosts[name])}")
 
     def _restart_outdated(self) -> list[str]:
-        """Restart outdated nodes one at a time, waiting until the ring can tolerate each
-        restart."""
+        """Restart outdated nodes one at a time, each when the ring can tolerate its absence."""
         fleet = self._fleet
         outdated = [name for name in fleet.usable if self._plans[name].restart]
         for done, name in enumerate(outdated):
