@@ -131,7 +131,10 @@ def check_bad_records_file(path: str | None) -> None:
     file = Path(path).absolute()
     # Missing folders will be created, so check the nearest path that exists.
     existing = next(filter(os.path.exists, (file, *file.parents)))
-    if existing.is_dir() == (existing == file) or not os.access(existing, os.W_OK):
+    # If the path itself exists, it must not be a folder. If only an ancestor does, that must be
+    # one.
+    has_wrong_type = existing.is_dir() == (existing == file)
+    if has_wrong_type or not os.access(existing, os.W_OK):
         raise OutputError(
             f"--bad-records: {path} cannot be written; choose a file in a writable folder"
         )
