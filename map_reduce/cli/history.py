@@ -59,7 +59,8 @@ def replay_failure(options: argparse.Namespace) -> int:
     print(f"map-reduce: replaying {call.where}", file=sys.stderr)
     try:
         result = replay_call(call, *functions, pdb=options.pdb)
-    except Exception as error:  # noqa: BLE001  the user's function can raise anything
+    except Exception as error:  # noqa: BLE001
+        # The user's function can raise any exception.
         print_user_traceback(error)
         return EXIT_FAILED
     if not options.pdb or result is not None:

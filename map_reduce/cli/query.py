@@ -36,7 +36,7 @@ _CODE = re.compile(r"""\b(?:row|f|line)[\[.)]|\$\w|"|\(\)|\*\s*\d|^\s*lambda\b|(
 
 _CALCULATING = (reducers.sum, reducers.mean, reducers.stdev)
 _COMPARING = ("min", "max", "top", "bottom", "sorted", "sum", "statistics", "math")
-"""Names of reducers, or in reducer expressions, that make values convert to numbers if possible."""
+"""Reducer and function names whose use causes values to be converted to numbers if possible."""
 
 _TABLES = ("csv", "excel", "parquet")
 """Input formats whose records are always rows with named columns."""
