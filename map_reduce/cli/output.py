@@ -131,8 +131,7 @@ def check_bad_records_file(path: str | None) -> None:
     file = Path(path).absolute()
     # Missing folders will be created, so check the nearest path that exists.
     existing = next(filter(os.path.exists, (file, *file.parents)))
-    # If the path itself exists, it must not be a folder. If only an ancestor does, that must be
-    # one.
+    # The path itself must not be a folder, whereas an ancestor must be one.
     has_wrong_type = existing.is_dir() == (existing == file)
     if has_wrong_type or not os.access(existing, os.W_OK):
         raise OutputError(

@@ -92,11 +92,8 @@ class TextChecks:
         if values and type(values[0]) is str:
             texts = sorted(value for value in values if value.strip() not in MISSING)
             for numbers in self._readings(texts) if texts else ():
-                as_text: Any
-                if function is sorted:
-                    as_text = numbers
-                else:
-                    as_text = numbers[-1 if function is max else 0]
+                index = -1 if function is max else 0
+                as_text = numbers if function is sorted else numbers[index]
                 if function(numbers) != as_text:
                     self._warn(f"{function.__name__}() compares {shown(texts)} as text")
         return result
