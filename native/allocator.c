@@ -5,7 +5,8 @@
 #include <malloc.h>
 #endif
 
-/* By default malloc returns each large block to the system, which must then clear the next one page by page. */
+/* Make malloc retain freed memory for reuse. By default it returns each large block to the OS, which then has to
+ * zero the next block page by page. */
 static PyObject *
 keep_freed(PyObject *Py_UNUSED(module), PyObject *bytes_max)
 {
@@ -14,7 +15,8 @@ keep_freed(PyObject *Py_UNUSED(module), PyObject *bytes_max)
         return NULL;
     }
 #ifdef __GLIBC__
-    mallopt(M_MMAP_THRESHOLD, (int)(most < 32 << 20 ? most : 32 << 20)); /* more is refused */
+    /* glibc rejects an mmap threshold above 32 MiB. */
+    mallopt(M_MMAP_THRESHOLD, (int)(most < 32 << 20 ? most : 32 << 20));
     mallopt(M_TRIM_THRESHOLD, (int)(most < INT_MAX ? most : INT_MAX));
 #endif
     Py_RETURN_NONE;

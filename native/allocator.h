@@ -1,11 +1,11 @@
-/* Settings of malloc that make tasks faster. */
+/* malloc settings that speed up tasks. */
 
 #ifndef MAP_REDUCE_ALLOCATOR_H
 #define MAP_REDUCE_ALLOCATOR_H
 
 #include "support.h"
 
-/* Add these functions to the module. -1: an exception. */
+/* Add keep_freed() to the module. Return -1 with an exception set on failure. */
 int add_allocator_functions(PyObject *module);
 
 #endif

@@ -4,14 +4,14 @@
 #include "text_cache.h"
 
 #define NUMBER_BITS 12
-#define DECIMAL_MISSES_MAX 256    /* as CACHE_MISSES_MAX */
-#define FIRST_DAY (-719162) /* the range of Python's dates, counted from 1970-01-01 */
+#define DECIMAL_MISSES_MAX 256    /* like CACHE_MISSES_MAX, but for the decimal cache */
+#define FIRST_DAY (-719162) /* range of Python's dates, in days since 1970-01-01 */
 #define LAST_DAY 2932896
 #define DAY_US INT64_C(86400000000)
 #define VIEW_BYTES 16
 #define INLINE_BYTES_MAX 12
 
-/* The kinds of arrays, as in plain_columns.py. */
+/* Array kinds. The codes must match plain_columns.py. */
 enum { SIGNED = 'i', UNSIGNED = 'u', FLOAT = 'f', TEXT = 's', VIEW = 'v', DATE = 'd', TIMESTAMP = 't', DECIMAL = 'D' };
 
 typedef struct {
@@ -23,11 +23,11 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     int kind;
-    Py_ssize_t width;       /* the bytes of a number, a view, or the position of a text */
-    int scale;              /* the decimal places of a decimal, or of the seconds of a timestamp */
-    PyObject *type;         /* the class of decimals, dates or timestamps */
+    Py_ssize_t width;       /* size in bytes of a number, a string view or a string offset */
+    int scale;              /* decimal places of a decimal, or of a timestamp's seconds */
+    PyObject *type;         /* Python class of the decimals, dates or timestamps */
     Py_ssize_t offset, rows;
-    Py_buffer valid, items; /* without the former, there are no nulls */
+    Py_buffer valid, items; /* validity bitmap (empty if there are no nulls) and data */
     Py_buffer *texts;
     Py_ssize_t text_count;
     int misses;
@@ -35,7 +35,7 @@ typedef struct {
 
 static PyTypeObject *array_type;
 
-/* The values that repeat are nearly the same in each batch, so all arrays share the caches. */
+/* All arrays share these caches, because mostly the same values repeat in every batch. */
 static CachedNumber dates[1 << NUMBER_BITS], decimals[1 << NUMBER_BITS];
 static TextCache text_cache;
 
@@ -48,7 +48,7 @@ signed_at(const char *at, Py_ssize_t width)
                                                                                         : READ(int8_t, at);
 }
 
-/* Write the digits and the sign of a number before ``end``, and return their start. */
+/* Write a number's sign and digits so that they end at ``end``, and return a pointer to the first character. */
 static inline char *
 put_digits_before(char *end, int64_t number)
 {
@@ -62,7 +62,7 @@ put_digits_before(char *end, int64_t number)
     return end;
 }
 
-/* Only a text gives an exact Decimal in every context. */
+/* Create a Decimal from its string form, because only that is exact in every decimal context. */
 static PyObject *
 new_decimal(const Array *array, int64_t number)
 {
@@ -79,8 +79,8 @@ new_decimal(const Array *array, int64_t number)
     return value;
 }
 
-/* Write the 4 bytes by which pickle makes a date. The method is Howard Hinnant's civil_from_days, whose years begin
- * in March. */
+/* Write the 4-byte state from which pickle reconstructs a date. This is Howard Hinnant's civil_from_days algorithm,
+ * in which years start in March. */
 static void
 put_day(char *state, int64_t days)
 {
@@ -155,7 +155,8 @@ text_in(Array *array, const Py_buffer *buffer, int64_t start, int64_t length)
     return cached_text(&text_cache, &array->misses, data + start, length, data + buffer->len, NULL);
 }
 
-/* A view has the length, and then either the text, or its first bytes, its buffer and its position. */
+/* Decode an Arrow string view. A view holds the length, followed by either the string itself or its prefix, buffer
+ * index and offset. */
 static inline PyObject *
 text_of_view(Array *array, const char *view)
 {
@@ -224,7 +225,7 @@ fits_description(const Array *array)
            (!array->valid.len || (end + 7) / 8 <= (size_t)array->valid.len);
 }
 
-/* Whether each decimal fits 64 bits, and each date or timestamp is in Python's calendar. */
+/* Return whether every decimal fits in 64 bits, and every date or timestamp is within Python's date range. */
 static int
 has_plain_numbers(const Array *array)
 {
@@ -244,7 +245,7 @@ has_plain_numbers(const Array *array)
     return 1;
 }
 
-/* -1: an exception. */
+/* Acquire the array's string data buffers. Return -1 with an exception set on failure. */
 static int
 take_texts(Array *array, PyObject *texts)
 {

@@ -1,7 +1,7 @@
-/* An array of Arrow as a sequence, which makes a Python value from the buffers whenever one is taken.
+/* A sequence view of an Arrow array, which creates each Python value from the buffers on access.
  *
- * readers/tables/plain_columns.py describes the array. All positions are checked against the sizes of the buffers.
- * Dates, decimals and short texts that repeat are made once, as far as a small cache finds them.
+ * readers/tables/plain_columns.py supplies the array's description. All offsets are checked against the buffer
+ * sizes. Small caches reuse the objects for repeated dates, decimals and short strings.
  */
 
 #ifndef MAP_REDUCE_ARROW_VALUES_H
@@ -9,7 +9,7 @@
 
 #include "support.h"
 
-/* Add the function arrow_values and its type to the module. -1: an exception. */
+/* Add arrow_values() and its result type to the module. Return -1 with an exception set on failure. */
 int add_arrow_values(PyObject *module);
 
 #endif

@@ -1,7 +1,7 @@
-/* Finds the next byte of a text that a parser must look at. It knows nothing of Python objects.
+/* Fast search for the next byte that is significant to a parser. This file does not use Python objects.
  *
- * With SSE2 on x86-64 and NEON on arm64, it compares a block of 16 bytes at a time. The last bytes of a text, and all
- * bytes where portable.h offers neither, are compared one by one. Nothing at or after the end is read.
+ * With SSE2 on x86-64 or NEON on arm64, the search compares 16 bytes at a time. It compares byte by byte at the end
+ * of the input, and if portable.h enables neither instruction set. It never reads at or beyond ``end``.
  */
 
 #ifndef MAP_REDUCE_BYTE_SEARCH_H
@@ -9,13 +9,13 @@
 
 #include "portable.h"
 
-/* The search stops at these three bytes, which need not differ, and at every byte from 0 to ``up_to``. */
+/* The bytes at which a search stops: three specific bytes, which may be equal, and every byte from 0 to ``up_to``. */
 typedef struct {
     unsigned char first, second, third, up_to;
 } StopBytes;
 
-/* stops_in_block() returns BITS_PER_BYTE bits for each byte of a block, the lowest for the first byte. They are set
- * if the search stops at that byte. */
+/* stops_in_block() returns a mask with BITS_PER_BYTE bits for each byte of a block, starting at the lowest bit. A
+ * byte's bits are set if it is a stop byte. */
 #define BLOCK_BYTES 16
 
 #if defined(HAS_SSE2)
@@ -43,13 +43,13 @@ stops_in_block(const char *at, StopBytes stops)
     uint8x16_t second = vceqq_u8(bytes, vdupq_n_u8(stops.second));
     uint8x16_t third = vceqq_u8(bytes, vdupq_n_u8(stops.third));
     uint8x16_t found = vorrq_u8(vorrq_u8(first, low), vorrq_u8(second, third));
-    /* NEON cannot gather one bit of each byte. Keeping the middle 8 bits of each pair of bytes gathers four. */
+    /* NEON has no movemask instruction. Keeping the middle 8 bits of each 16-bit lane yields four bits per byte. */
     uint8x8_t halves = vshrn_n_u16(vreinterpretq_u16_u8(found), 4);
     return vget_lane_u64(vreinterpret_u64_u8(halves), 0);
 }
 #endif
 
-/* The first of the stop bytes from ``at`` on, or ``end``. */
+/* Return a pointer to the first stop byte at or after ``at``, or ``end`` if there is none. */
 static ALWAYS_INLINE const char *
 find_stop(const char *at, const char *end, StopBytes stops)
 {

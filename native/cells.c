@@ -5,9 +5,9 @@
 #include <math.h>
 
 #define NUMBER_BYTES_MAX 63
-#define DIGITS_MAX 19      /* as many as always fit in 64 bits without a sign */
-#define EXACT_POWER_MAX 22 /* the largest power of 10 that is a float */
-#define POWER_OF_5_MAX 27  /* the largest power of 5 in 63 bits */
+#define DIGITS_MAX 19      /* this many digits always fit in a uint64_t */
+#define EXACT_POWER_MAX 22 /* exponent of the largest power of 10 that a double represents exactly */
+#define POWER_OF_5_MAX 27  /* exponent of the largest power of 5 that fits in 63 bits */
 
 int
 grow_array(void *array, size_t *room, size_t count, size_t item_bytes)
@@ -24,8 +24,8 @@ grow_array(void *array, size_t *room, size_t count, size_t item_bytes)
     return 0;
 }
 
-/* The float nearest to digits / 10 ** places. The quotient has at least 64 bits, and its last shows a remainder, so
- * converting it is the only rounding. */
+/* Return the double nearest to digits / 10 ** places. The quotient has at least 64 bits, and its lowest bit is set
+ * if there is a remainder, so the result is rounded only once. */
 static double
 divide_exactly(uint64_t digits, int places)
 {
@@ -35,7 +35,8 @@ divide_exactly(uint64_t digits, int places)
     }
     int shift = leading_zeros(digits);
     Wide quotient = wide_quotient(digits << shift, divisor);
-    quotient.low |= quotient.low * divisor != 0; /* the dividend ends with 64 zeros */
+    /* The dividend's low 64 bits are zero, so a nonzero product means that there is a remainder. */
+    quotient.low |= quotient.low * divisor != 0;
     return ldexp(float_of_wide(quotient), -64 - shift - places);
 }
 
@@ -49,7 +50,7 @@ parse_with_python(const char *at, const char *end, Cell *number)
     return PyErr_Occurred() ? ROW_FAILED : isfinite(value) ? ROW_ADDED : ROW_NOT_PLAIN;
 }
 
-/* Append the next digits to a number, and return how many there were. */
+/* Accumulate consecutive digits into ``*number``, advance ``*at``, and return the number of digits read. */
 static inline int
 read_digits(const char **at, const char *end, uint64_t *number)
 {
@@ -122,7 +123,7 @@ parse_number(const char *start, const char *end, Cell *number)
     return parse_marked_number(start, end, NUMBERS_WITH_POINT, number);
 }
 
-/* Append a cell to the words. */
+/* Encode a cell and append it to ``cells->words``. */
 static inline RowEnd
 encode(Cells *cells, const Cell *cell)
 {
@@ -157,7 +158,7 @@ encode(Cells *cells, const Cell *cell)
     return ROW_ADDED;
 }
 
-/* Where the values of the next row go. NULL: an exception. */
+/* Reserve space for the next row's values, and return a pointer to it. Return NULL with an exception set on failure. */
 static inline Row *
 next_rows(Cells *cells)
 {

@@ -1,12 +1,13 @@
-/* The wanted cells of many rows, as maps.fields would pick them, but without a Python object for any.
+/* The selected cells of many rows, as maps.fields would select them, stored without creating Python objects.
  *
  *     lines, CSV, JSON, Arrow ─▶ a scanner (scan_*.c) ─▶ Cells ─▶ ColumnGroups (column_groups.c)
  *
- * A scanner takes rows as long as they are plain, and returns where it has stopped. Python reads the next rows in
- * the ordinary way, with all its rules and messages.
+ * A scanner consumes rows until it finds one that is not plain (supported by the fast path), and returns that
+ * position. The regular Python reader then handles the next rows, with all its rules and error messages.
  *
- * Keys and texts are *encoded* as words of 64 bits, so that they can be hashed and compared word by word. Each cell
- * has a word with its kind and the length of its text, followed by its number, or by its UTF-8 padded with zeros.
+ * Keys and strings are *encoded* as 64-bit words, so that they can be hashed and compared word by word. An encoded
+ * cell starts with a header word that holds its kind and string length. The header is followed by the number, or by
+ * the zero-padded UTF-8 bytes.
  */
 
 #ifndef MAP_REDUCE_CELLS_H
@@ -14,8 +15,8 @@
 
 #include "support.h"
 
-/* The kinds of cells; readers/columns/cells.py has the same numbers. From CELL_CODED on, a cell is an int that
- * stands for another value, such as a date, and has the same order. Python makes these values. */
+/* Cell kinds. The numbers must match readers/columns/cells.py. For kinds from CELL_CODED up, the cell is an
+ * order-preserving integer code for another value, such as a date. Python code decodes these values. */
 enum {
     CELL_INT,
     CELL_FLOAT,
@@ -24,35 +25,38 @@ enum {
     CELL_BOOL,
     CELL_CODED = 8,
     CELL_DATE = CELL_CODED, /* days since 1970 */
-    CELL_SECONDS,           /* a datetime, in seconds since then */
-    CELL_DECIMAL = 128, /* plus the number of decimal places; the int counts units of the last place */
+    CELL_SECONDS,           /* a datetime, in seconds since 1970 */
+    CELL_DECIMAL = 128, /* add the number of decimal places; the cell holds the unscaled integer */
     CELL_KINDS = 256,
 };
 
-/* Which texts are read as numbers; readers/columns/cells.py has the same. 0: the value need not be a number. */
+/* Accepted number formats, which must match readers/columns/cells.py. 0 means that values need not be numbers. */
 enum { NUMBERS_WITH_POINT = 1, NUMBERS_WITH_COMMA, NUMBERS_WHOLE };
 
 #define FIELDS_MAX 16
-#define SCANNED_BYTES_MAX ((Py_ssize_t)1 << 27) /* so that positions in words fit in 32 bits */
+#define SCANNED_BYTES_MAX ((Py_ssize_t)1 << 27) /* keeps offsets into the words array within 32 bits */
 
-/* Writes a text without its escapes, which makes it no longer. Returns its length; -1 if it is not plain. */
+/* Callback that writes an unescaped copy of a string, which is never longer than the input. It returns the new
+ * length, or -1 if the fast path does not support the string. */
 typedef Py_ssize_t (*Unescape)(const char *text, Py_ssize_t length, char *out);
 
-/* A cell as a scanner finds it. */
+/* A cell that a scanner has located, before encoding. */
 typedef struct {
     int kind;
-    uint64_t bits; /* of an int or a float */
+    uint64_t bits; /* bit pattern of an integer or a double */
     const char *text;
     Py_ssize_t length;
-    Unescape unescape; /* NULL: the text has no escapes */
-    uint32_t *known_key; /* NULL, or a place that equal cells share: 0, or 1 + the position of their key in the words */
+    Unescape unescape; /* NULL if the string has no escapes */
+    /* Optional cache slot that equal cells share. It holds 1 + the offset of their encoded key, or 0 if the key has
+     * not been encoded yet. */
+    uint32_t *known_key;
 } Cell;
 
-/* A row has one of these for each of its values. */
+/* One value of a row. A row with several values has several consecutive entries. */
 typedef struct {
-    uint64_t bits;              /* of the value; for a text, its position in the words */
-    uint32_t key_at, key_words; /* no words: the row gives no pair */
-    uint8_t kind;               /* of the value */
+    uint64_t bits;              /* the value; for a string, its offset in the words array */
+    uint32_t key_at, key_words; /* offset and length of the key; length 0 if the row produces no pair */
+    uint8_t kind;               /* cell kind of the value */
 } Row;
 
 typedef struct {
@@ -60,12 +64,12 @@ typedef struct {
     Row *rows;
     uint64_t *words;
     size_t row_count, row_room, word_count, word_room;
-    int fields, keys; /* how many cells of a row are wanted, and how many of them make the key */
-    int width;        /* how many values a row has; row_count counts each */
-    int is_number;    /* 0, or which numbers the values can be */
+    int fields, keys; /* number of selected cells per row, and how many of them form the key */
+    int width;        /* values per row; row_count counts values, not rows */
+    int is_number;    /* accepted number format (NUMBERS_*), or 0 if values need not be numbers */
 } Cells;
 
-/* The outcome of adding a row. ROW_FAILED: an exception. */
+/* Outcome of adding a row. ROW_NOT_PLAIN leaves the row to Python, and ROW_FAILED means that an exception is set. */
 typedef enum { ROW_ADDED, ROW_NOT_PLAIN, ROW_FAILED } RowEnd;
 
 static inline Cell
@@ -90,14 +94,15 @@ float_cell(double number)
     return cell;
 }
 
-/* How many words an encoded cell has, given the first. */
+/* Return the length in words of an encoded cell, given its header word. */
 static inline size_t
 encoded_words(uint64_t head)
 {
     return (head & 0xff) == CELL_TEXT ? 1 + ((head >> 8) + 7) / 8 : 2;
 }
 
-/* Let an array have room for ``count`` items. -1: an exception, and the array is unchanged. */
+/* Grow an array to hold at least ``count`` items. On failure, return -1 with an exception set and leave the array
+ * unchanged. */
 int grow_array(void *array, size_t *room, size_t count, size_t item_bytes);
 
 static inline int
@@ -106,29 +111,31 @@ reserve(void *array, size_t *room, size_t count, size_t item_bytes)
     return count <= *room ? 0 : grow_array(array, room, count, item_bytes);
 }
 
-/* Empty cells for the tuple of ``fields``, of which the first ``keys`` make the key; the others are values. Without
- * values, there is the value 1. Without keys, the key is None. NULL: an exception. */
+/* Create an empty Cells object for the tuple ``fields``. The first ``keys`` fields form the key, and the rest are
+ * values. Without value fields, the value is 1. Without key fields, the key is None. Return NULL with an exception
+ * set on failure. */
 Cells *new_cells(PyObject *module, PyObject *fields, int keys, int is_number);
 
-/* Add a row with its wanted cells. */
+/* Append a row, given its selected cells. */
 RowEnd add_row(Cells *cells, const Cell *wanted);
 
-/* Add a row that gives no pair. */
+/* Append a row that produces no key-value pair. */
 RowEnd add_empty_row(Cells *cells);
 
-/* Return ``(cells, position)``, or NULL after ROW_FAILED. Takes the reference to the cells. */
+/* Return ``(cells, position)``, or NULL if ``end`` is ROW_FAILED. Steals the reference to ``cells``. */
 PyObject *scan_result(Cells *cells, RowEnd end, Py_ssize_t position);
 
-/* Check where a scan of a text begins, and return where it must end. NULL: an exception. */
+/* Validate a scan's start offset, and return where the scan must stop. Return NULL with an exception set on failure. */
 const char *scan_end(const Py_buffer *data, Py_ssize_t start);
 
-/* Read an int of 64 bits or a finite float, as int() and float() do: only digits, with a sign, point or exponent. */
+/* Parse a 64-bit integer or a finite float, with the same result as int() or float(). Only digits with an optional
+ * sign, decimal point and exponent are accepted. */
 RowEnd parse_number(const char *at, const char *end, Cell *number);
 
-/* Whether this is a Cells. 0: an exception. */
+/* Return 1 if the object is a Cells instance, or 0 with an exception set. */
 int is_cells(PyObject *module, PyObject *object);
 
-/* Add the type to the module. -1: an exception. */
+/* Add the Cells type to the module. Return -1 with an exception set on failure. */
 int add_cells_type(PyObject *module);
 
 #endif

@@ -10,10 +10,11 @@ is_plain_pair(PyObject *pair)
            is_plain_key(PyTuple_GET_ITEM(pair, 0));
 }
 
-/* Collects one pair. 1: done; 0: it is not plain, and nothing was done; -1: an exception. */
+/* Callback that collects one pair. It returns 1 on success, 0 without any change if the pair must be handled in
+ * Python, or -1 with an exception set. */
 typedef int (*Take)(PyObject *into, PyObject *also, PyObject *pair);
 
-/* sums[key] = sums.get(key, 0) + value, or ``each`` in place of the value, where it is not NULL. */
+/* Equivalent to sums[key] = sums.get(key, 0) + value. If ``each`` is not NULL, it replaces the value. */
 static int
 take_sum(PyObject *sums, PyObject *each, PyObject *pair)
 {
@@ -41,7 +42,7 @@ take_sum(PyObject *sums, PyObject *each, PyObject *pair)
     return failed < 0 ? -1 : 1;
 }
 
-/* groups[key] = a list of the first ``count`` values of an array. -1: an exception. */
+/* Set groups[key] to a new list of the first ``count`` values. Return -1 with an exception set on failure. */
 static int
 set_list(PyObject *groups, PyObject *key, PyObject *const *values, Py_ssize_t count)
 {
@@ -58,7 +59,7 @@ set_list(PyObject *groups, PyObject *key, PyObject *const *values, Py_ssize_t co
     return failed < 0 ? -1 : 0;
 }
 
-/* groups[key].append(value), with a new list where there is none. */
+/* Equivalent to groups.setdefault(key, []).append(value). */
 static int
 take_group(PyObject *groups, PyObject *Py_UNUSED(also), PyObject *pair)
 {
@@ -77,7 +78,7 @@ take_group(PyObject *groups, PyObject *Py_UNUSED(also), PyObject *pair)
     return PyList_Append(list, value) < 0 ? -1 : 1;
 }
 
-/* keys.append(key) and values.append(value), for keys of any type. */
+/* Equivalent to keys.append(key) and values.append(value). The key can have any type. */
 static int
 take_key_and_value(PyObject *keys, PyObject *values, PyObject *pair)
 {
@@ -90,7 +91,7 @@ take_key_and_value(PyObject *keys, PyObject *values, PyObject *pair)
     return PyList_Append(values, PyTuple_GET_ITEM(pair, 1)) < 0 ? -1 : 1;
 }
 
-/* Collect the pairs of an iterator. Returns their number, or a tuple with the first pair that is not plain. */
+/* Collect pairs from an iterator. Return the number of pairs, or a 1-tuple with the first unsupported pair. */
 static PyObject *
 take_iterator(PyObject *into, PyObject *also, PyObject *pairs, Take take)
 {
@@ -115,7 +116,8 @@ take_iterator(PyObject *into, PyObject *also, PyObject *pairs, Take take)
     return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(done);
 }
 
-/* Collect the pairs of a list. Returns None if all were taken, otherwise how many; 0 for anything but a list. */
+/* Collect pairs from a list. Return None if all were collected, and otherwise the number collected. Return 0 if
+ * ``pairs`` is not a list. */
 static PyObject *
 take_list(PyObject *into, PyObject *also, PyObject *pairs, Take take)
 {

@@ -1,11 +1,11 @@
-/* Loops that collect the pairs of map in Python's dicts and lists, and divide their keys among partitions. */
+/* Loops that collect a map function's pairs in Python dicts and lists, and assign their keys to partitions. */
 
 #ifndef MAP_REDUCE_COLLECT_H
 #define MAP_REDUCE_COLLECT_H
 
 #include "support.h"
 
-/* Add these functions to the module. -1: an exception. */
+/* Add the functions of collect.c to the module. Return -1 with an exception set on failure. */
 int add_collect_functions(PyObject *module);
 
 #endif

@@ -1,11 +1,12 @@
-/* ColumnGroups: the rows of Cells (cells.h), grouped by their keys. reducers/columns.py describes its methods.
+/* ColumnGroups groups the rows of Cells (cells.h) by key. reducers/columns.py documents its methods.
  *
- * add() numbers each key and each text, and appends the value to a log, unboxed. The other methods return a list
- * with an item for each key, such as its sum or its largest values. For them, a counting sort orders the log by key,
- * so that the values of a key are neighbours and keep their order. If rows have several values, choose() says which
- * of them these methods see.
+ * add() assigns an id to each distinct key and string, and appends the unboxed values to a log. The aggregation
+ * methods return a list with one item per key, such as its sum or its largest values. They first order the log by
+ * key with a stable counting sort, so each key's values are contiguous and keep their order. If rows have several
+ * values, choose() selects the one that these methods use.
  *
- * These methods know no rule of a reducer for unusual values. If a key has some, they return all its values.
+ * The aggregation methods do not implement the reducers' rules for unusual values. If a key has such values, they
+ * return all its values instead.
  */
 
 #include "column_groups.h"
@@ -15,43 +16,44 @@
 #include "numbering.h"
 
 #define HASHED_AT_A_TIME 32
-#define KEYS_REMEMBERED 8192 /* rows can share the words of a key; those at the first positions are looked up once */
-#define PARTIALS_MAX 3   /* floats that together are a sum of 127 bits */
-#define SPREAD_MAX 49    /* of exponents: 53 bits of a float and 24 of the number of rows leave that in 126 */
-#define EXPONENT_MAX 2000 /* as it is stored; the sums of larger floats can overflow */
-#define BEST_MAX 128     /* for more, all values are returned */
+/* Rows can share an encoded key. Keys at word offsets below this limit are looked up only once per add(). */
+#define KEYS_REMEMBERED 8192
+#define PARTIALS_MAX 3   /* doubles needed to represent a 127-bit sum exactly */
+#define SPREAD_MAX 49    /* maximum exponent range: 126 bits, minus 53 for the significand and 24 for the row count */
+#define EXPONENT_MAX 2000 /* maximum biased exponent; sums of larger floats can overflow */
+#define BEST_MAX 128     /* if more top values are requested, all values are returned */
 #define EXACT_INT_MAX ((int64_t)1 << 53)
 
 #pragma pack(push, 4)
 typedef struct {
-    uint64_t bits; /* for a text, its number */
+    uint64_t bits; /* the value; for a string, its id */
     uint32_t key : 24, kind : 8;
 } Value;
 #pragma pack(pop)
 
-#define ROWS_MAX ((size_t)1 << 24) /* so that the number of a key fits in a Value */
+#define ROWS_MAX ((size_t)1 << 24) /* ensures that a key's id fits in the 24 bits of Value.key */
 
 typedef struct {
     PyObject_HEAD
     uint64_t seeds[2];
-    PyObject *decode;    /* makes the value of a coded cell from its kind and its int */
-    int tuple_length;    /* of keys; 0: a key is a single cell */
-    int counts;          /* each value is 1 */
-    int is_busy;         /* a method that can run Python code is using the arrays */
+    PyObject *decode;    /* callable that converts a coded cell's kind and integer to a Python value */
+    int tuple_length;    /* length of tuple keys; 0 if the key is a single cell */
+    int counts;          /* whether every value is replaced by 1 */
+    int is_busy;         /* set while a method that can run Python code is using the arrays */
     Numbering keys, texts;
-    int width;           /* how many values a row has */
-    int chosen;          /* the one that is sorted */
-    int skips_nulls;     /* whether sorting leaves them out */
-    int has_nulls;       /* whether any value in the log is one */
-    Value *log;          /* row after row */
+    int width;           /* values per row */
+    int chosen;          /* index of the value that is sorted and aggregated */
+    int skips_nulls;     /* whether sorting omits nulls */
+    int has_nulls;       /* whether the log contains any null */
+    Value *log;          /* all values, in row-major order */
     size_t rows, room;
-    Value *sorted;       /* NULL until it is needed */
-    uint32_t *ends;      /* where the values of each key end there */
-    PyObject **strings;  /* of the texts, each NULL until it is needed */
+    Value *sorted;       /* the chosen values, ordered by key; NULL until needed */
+    uint32_t *ends;      /* key id -> end offset of its values in ``sorted`` */
+    PyObject **strings;  /* string id -> str object; NULL until needed */
     size_t string_count;
 } ColumnGroups;
 
-/* The values of one key, and what a method was asked for. */
+/* The values of one key, together with the arguments of the aggregation method. */
 typedef struct {
     ColumnGroups *groups;
     const Value *values;
@@ -90,14 +92,14 @@ is_idle(const ColumnGroups *groups)
     return !groups->is_busy;
 }
 
-/* ``known`` has 0, or 1 + the number of the key, for each position in the words. */
+/* Return the cached id of a row's key, or -1. ``known`` maps a word offset to 1 + the key's id, or to 0 if unknown. */
 static inline int64_t
 known_number(const uint32_t *known, const Row *row)
 {
     return row->key_at < KEYS_REMEMBERED ? (int64_t)known[row->key_at] - 1 : -1;
 }
 
-/* -1: an exception. */
+/* Append a row's values to the log. Return -1 with an exception set on failure. */
 static inline int
 log_row(ColumnGroups *groups, const Cells *cells, const Row *row, uint32_t hash, uint32_t *known)
 {
@@ -197,7 +199,7 @@ new_coded(const ColumnGroups *groups, int kind, int64_t code)
     return PyObject_CallFunction(groups->decode, "iL", kind, (long long)code);
 }
 
-/* The object for a cell that is not a text. */
+/* Create the Python object for a non-string cell. */
 static PyObject *
 new_scalar(const ColumnGroups *groups, int kind, uint64_t bits)
 {
@@ -261,7 +263,8 @@ new_value(ColumnGroups *groups, Value value)
     return Py_XNewRef(*string);
 }
 
-/* Put an item into a new list, and return the list. If the item is NULL, release the list and return NULL. */
+/* Store an item in a new list, stealing its reference, and return the list. If the item is NULL, release the list
+ * and return NULL. */
 static inline PyObject *
 with_item(PyObject *list, size_t at, PyObject *item)
 {
@@ -282,7 +285,7 @@ new_values(ColumnGroups *groups, const Value *values, size_t count)
     return list;
 }
 
-/* ---- What is made of the values of one key ---- */
+/* ---- Aggregations over the values of one key ---- */
 
 static PyObject *
 all_of(const Group *group)
@@ -302,15 +305,16 @@ end_of(const Group *group)
     return new_value(group->groups, group->values[group->from_end ? group->count - 1 : 0]);
 }
 
-/* The exponent of a float as it is stored. Its value is its significand * 2 ** (exponent - 1075). */
+/* Return the biased exponent of a double. The double's value is significand * 2 ** (exponent - 1075). */
 static inline int
 exponent_of(uint64_t bits)
 {
     return Py_MAX(1, (int)(bits >> 52 & 0x7ff));
 }
 
-/* Write floats that together are the exact sum of the group's floats, and return their number. They are added as
- * multiples of the smallest unit among them. 0: their sizes differ too much for that, or one is not finite. */
+/* Sum the group's floats exactly, as integer multiples of their smallest unit in the last place. Write partial sums
+ * that add up to the total, and return their count. Return 0 if the magnitudes differ too much, or a value is too
+ * large or not finite. */
 static int
 add_floats(const Group *group, double partials[PARTIALS_MAX])
 {
@@ -356,7 +360,8 @@ new_floats(const double *floats, int count)
     return tuple;
 }
 
-/* The total of Decimals with the fields of a DecimalRun (reducers/decimal_runs.py), if all have the same places. */
+/* Sum a group of Decimals, and return the total with the fields of a DecimalRun (reducers/decimal_runs.py). If they
+ * differ in their number of decimal places, return all values instead. */
 static PyObject *
 decimal_total_of(const Group *group)
 {
@@ -425,7 +430,7 @@ is_exact_float(Value value)
                                     : value.kind == CELL_INT && -EXACT_INT_MAX <= number && number <= EXACT_INT_MAX;
 }
 
-/* Whether is_less() can compare any two of the values. */
+/* Return whether is_less() can compare any two of the group's values. */
 static int
 are_ordered(const Group *group)
 {
@@ -452,7 +457,7 @@ is_less(const ColumnGroups *groups, Value one, Value other)
     if (one.kind != CELL_TEXT) {
         return (int64_t)one.bits < (int64_t)other.bits;
     }
-    /* UTF-8 has the order of the characters. */
+    /* UTF-8 byte order matches code point order. */
     const uint64_t *left = numbered_words(&groups->texts, one.bits);
     const uint64_t *right = numbered_words(&groups->texts, other.bits);
     int order = memcmp(left + 1, right + 1, Py_MIN(*left, *right) >> 8);
@@ -491,7 +496,7 @@ distinct_of(const Group *group)
     while (slot_count < 2 * group->count) {
         slot_count *= 2;
     }
-    uint32_t *slots = PyMem_RawCalloc(slot_count, sizeof(uint32_t)); /* 1 + the position in ``found`` */
+    uint32_t *slots = PyMem_RawCalloc(slot_count, sizeof(uint32_t)); /* 1 + the index in ``found``, or 0 if empty */
     Value *found = PyMem_RawMalloc(group->count * sizeof(Value));
     for (size_t index = 0; slots != NULL && found != NULL && index < group->count; index++) {
         Value value = group->values[index];
@@ -510,9 +515,9 @@ distinct_of(const Group *group)
     return list;
 }
 
-/* ---- The methods ---- */
+/* ---- Methods ---- */
 
-/* -1: an exception. */
+/* Order the chosen values by key with a counting sort. Return -1 with an exception set on failure. */
 static int
 sort_log(ColumnGroups *groups)
 {
@@ -648,7 +653,7 @@ groups_choose(ColumnGroups *groups, PyObject *args)
 static PyObject *
 groups_held_bytes(ColumnGroups *groups, PyObject *Py_UNUSED(none))
 {
-    size_t log_bytes = ((size_t)groups->width + 1) * groups->rows * sizeof(Value); /* with the sorted values */
+    size_t log_bytes = ((size_t)groups->width + 1) * groups->rows * sizeof(Value); /* the + 1 covers the sorted copy */
     return PyLong_FromSize_t(log_bytes + numbering_bytes(&groups->keys) + numbering_bytes(&groups->texts));
 }
 

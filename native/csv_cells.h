@@ -1,17 +1,17 @@
-/* Finds the cells in plain rows of CSV, without copying them. It knows nothing of Python objects.
+/* Locates the cells of plain CSV rows without copying them. This file does not use Python objects.
  *
  *     CsvText text = {.at = data, .end = data + length, .separator = ',', .is_quoted = 1};
  *     while (text.at < text.end && csv_next_row(&text, cells, columns) == columns) { ... }
  *
- * A row is plain if Python's csv module gives the same cells, and readers/csv/rows.py has no rule for it:
+ * A row is plain if Python's csv module returns the same cells, and readers/csv/rows.py has no special rule for it:
  *
- * - It is one line, which ends with LF, with CR LF, or with the text. It contains no other CR, and no NUL.
- * - It does not begin with a byte-order mark, and at least one cell is not empty.
- * - The closing quote of a quoted cell is directly before a separator or the end of the line.
+ * - It is a single line, terminated by LF, CR LF or the end of the input. It contains no other CR, and no NUL.
+ * - It does not start with a byte-order mark, and at least one cell is not empty.
+ * - The closing quote of a quoted cell is immediately followed by a separator or the end of the line.
  *
- * The caller checks the rest: that a row has the right number of cells, that it does not repeat the header, and that
- * the bytes are valid in their encoding. That must be an encoding in which no other character contains an ASCII
- * byte, such as UTF-8.
+ * The caller must check that a row has the right number of cells, that it does not repeat the header, and that the
+ * bytes are valid in their encoding. The encoding must never use an ASCII byte within another character. UTF-8 meets
+ * this requirement.
  */
 
 #ifndef MAP_REDUCE_CSV_CELLS_H
@@ -25,26 +25,27 @@
 #define CSV_NOT_PLAIN (-1)
 
 typedef struct {
-    const char *at, *end; /* the beginning of the next row, and the end of the text */
+    const char *at, *end; /* start of the next row, and end of the input */
     char separator;       /* ASCII, but not a quote, CR, LF or NUL */
-    int is_quoted;        /* whether a quote at the beginning of a cell encloses it; otherwise quotes are text */
-    int skips_spaces;     /* whether spaces at the beginning of a cell are left out; not if they are separators */
+    int is_quoted;        /* whether a leading quote starts a quoted cell; otherwise quotes are literal */
+    int skips_spaces;     /* whether a cell's leading spaces are skipped; 0 if the separator is a space */
 } CsvText;
 
 typedef struct {
     const char *start; /* after the opening quote, if there is one */
     ptrdiff_t length;  /* in bytes, without the enclosing quotes */
-    int is_escaped;    /* whether it has doubled quotes, so that csv_unescape() is needed to get its text */
+    int is_escaped;    /* whether the cell contains doubled quotes, which require csv_unescape() */
 } CsvCell;
 
-/* The first ``wanted``, CR, LF or NUL from ``at`` on, or ``end``. */
+/* Return a pointer to the next ``wanted``, CR, LF or NUL byte, or ``end`` if there is none. */
 static inline const char *
 csv_find(const char *at, const char *end, char wanted)
 {
     return find_stop(at, end, (StopBytes){(unsigned char)wanted, '\r', '\n', .up_to = 0});
 }
 
-/* Read the cell that begins at ``at``. Returns the position after it; NULL if its quote is not closed in the line. */
+/* Read the cell that starts at ``at``. Return the position after it, or NULL if its quote is not closed on this
+ * line. */
 static inline const char *
 csv_read_cell(const CsvText *text, const char *at, CsvCell *cell)
 {
@@ -73,9 +74,9 @@ csv_read_cell(const CsvText *text, const char *at, CsvCell *cell)
     }
 }
 
-/* Put the cells of the next row into ``cells``, move on to the row after it, and return the number of cells.
- * CSV_NOT_PLAIN: the row is not plain or has more than ``cells_max`` cells, or the text has ended; ``text`` is then
- * unchanged. */
+/* Store the next row's cells in ``cells``, advance to the following row, and return the number of cells. Return
+ * CSV_NOT_PLAIN and leave ``text`` unchanged if the row is not plain, has more than ``cells_max`` cells, or the
+ * input is exhausted. */
 static inline ptrdiff_t
 csv_next_row(CsvText *text, CsvCell *cells, ptrdiff_t cells_max)
 {
@@ -101,7 +102,8 @@ csv_next_row(CsvText *text, CsvCell *cells, ptrdiff_t cells_max)
     return count;
 }
 
-/* Write the text of an escaped cell to ``out``, which has room for ``cell->length`` bytes. Returns its length. */
+/* Copy a cell to ``out`` with its doubled quotes collapsed, and return the new length. ``out`` must have space for
+ * ``cell->length`` bytes. */
 static inline ptrdiff_t
 csv_unescape(const CsvCell *cell, char *out)
 {

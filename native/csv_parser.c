@@ -5,19 +5,19 @@
 #include "rows.h"
 #include "text_cache.h"
 
-/* If the columns have no names, rows with more cells than this are left to Python. */
+/* Maximum number of cells per row if the columns are unnamed. Python parses longer rows. */
 #define UNNAMED_CELLS_MAX 4096
 
 typedef struct {
     PyObject_HEAD
-    CsvText dialect;      /* without a text */
+    CsvText dialect;      /* dialect settings only; ``at`` and ``end`` are unset */
     char encoding[32];    /* empty for UTF-8 */
-    PyObject *names;      /* a tuple of str, with None for skipped cells; empty if rows can have any number of cells */
-    PyObject *keys;       /* the names without None */
-    PyObject *headers;    /* a tuple of rows to stop at, each a tuple of str */
+    PyObject *names;      /* tuple of str, with None for skipped columns; empty if rows can have any length */
+    PyObject *keys;       /* ``names`` without the None entries */
+    PyObject *headers;    /* tuple of header rows at which parsing stops, each a tuple of str */
     PyObject *template;   /* NULL if rows are lists */
-    int is_busy;          /* a codec or a finalizer can run Python code, which must not use the arrays below */
-    Py_ssize_t cells_max; /* the length of these arrays */
+    int is_busy;          /* reentrancy guard for the arrays below: codecs and finalizers can run Python code */
+    Py_ssize_t cells_max; /* length of ``cells``, ``texts`` and ``misses`` */
     CsvCell *cells;
     PyObject **texts;
     int *misses;
@@ -52,8 +52,8 @@ is_ascii_cell(const CsvCell *cell)
     return bits < 128;
 }
 
-/* Put the texts of ``count`` cells into ``parser->texts``; None for a skipped cell that is certainly valid. Returns how
- * many it has made; if fewer, an exception. */
+/* Decode ``count`` cells into ``parser->texts``. A skipped cell that is ASCII, and thus valid, becomes None. Return
+ * the number of cells decoded. If that is less than ``count``, an exception is set. */
 static Py_ssize_t
 decode_cells(CsvParser *parser, Py_ssize_t count, const char *end)
 {
@@ -80,7 +80,7 @@ are_equal(PyObject *text, PyObject *other)
     return PyUnicode_GET_LENGTH(text) == PyUnicode_GET_LENGTH(other) && PyUnicode_Compare(text, other) == 0;
 }
 
-/* Whether the row can be a header. Python decides that if it depends on skipped cells. */
+/* Return whether the row might be a header. Skipped cells are not compared, so Python makes the final decision. */
 static int
 is_header(const CsvParser *parser, Py_ssize_t count)
 {
@@ -110,7 +110,7 @@ new_list(PyObject *const *items, Py_ssize_t count)
     return list;
 }
 
-/* Move the texts of the cells that are not skipped to the front, in their order. */
+/* Move the strings of the non-skipped cells to the front of ``parser->texts``, preserving their order. */
 static void
 put_kept_first(CsvParser *parser, Py_ssize_t count)
 {
@@ -123,8 +123,8 @@ put_kept_first(CsvParser *parser, Py_ssize_t count)
     }
 }
 
-/* Append the next row of the text to ``rows``, and move on. 1: it is done; 0: Python must read the row, or the text
- * has ended; -1: an exception. */
+/* Parse the next row, append it to ``rows``, and advance. Return 1 on success, 0 if Python must parse the row or the
+ * input is exhausted, or -1 with an exception set. */
 static int
 append_row(CsvParser *parser, CsvText *text, PyObject *rows)
 {
@@ -203,7 +203,8 @@ is_tuple_of_str(PyObject *items)
     return is_right;
 }
 
-/* The names of dicts that are not None: the same tuple if that is all. NULL: an exception. */
+/* Return the dict keys for a row: ``names`` without its None entries, or the same tuple if it has none. Return NULL
+ * with an exception set on failure. */
 static PyObject *
 new_keys(PyObject *names, int is_named)
 {
@@ -223,7 +224,8 @@ new_keys(PyObject *names, int is_named)
     return keys;
 }
 
-/* Fill in the dialect from a separator as in messages/splits.py. 0: ValueError is set. */
+/* Configure the dialect from a separator in the format of messages/splits.py. Return 0 with ValueError set if the
+ * separator is unsupported. */
 static int
 set_separator(CsvText *dialect, const char *separator)
 {

@@ -1,7 +1,8 @@
-/* Makes dicts or lists of the plain rows of CSV (csv_cells.h).
+/* Parses plain CSV rows (csv_cells.h) into dicts or lists.
  *
- * It stops before any other row: one that is not plain, has a wrong number of cells, repeats the header, or cannot be
- * decoded. readers/csv/rows.py has the rules and messages for those. A column whose name is None is only checked.
+ * The parser stops before a row that is not plain, has the wrong number of cells, repeats the header, or cannot be
+ * decoded. readers/csv/rows.py has the rules and error messages for such rows. A column whose name is None is
+ * validated but omitted from the result.
  */
 
 #ifndef MAP_REDUCE_CSV_PARSER_H
@@ -9,7 +10,7 @@
 
 #include "support.h"
 
-/* Add the type CsvParser to the module. -1: an exception. */
+/* Add the CsvParser type to the module. Return -1 with an exception set on failure. */
 int add_csv_parser_type(PyObject *module);
 
 #endif

@@ -4,7 +4,7 @@
 
 #include <datetime.h>
 
-/* An item is one of these heads, the state, and the tail. */
+/* A pickled date or datetime consists of one of these prefixes, the state bytes, and TAIL. */
 static const char DATE_HEAD[] = "cdatetime\ndate\nC\x04", DATETIME_HEAD[] = "cdatetime\ndatetime\nC\x0a";
 static const char TAIL[] = "\x85R";
 
@@ -15,11 +15,12 @@ static const char TAIL[] = "\x85R";
 int
 init_dates(void)
 {
-    /* PyDateTime_IMPORT would import the module datetime, which takes several times as long. */
+    /* Avoid PyDateTime_IMPORT, because it imports ``datetime``, which takes several times as long as ``_datetime``. */
     PyObject *module = PyImport_ImportModule("_datetime");
     PyObject *capsule = module == NULL ? NULL : PyObject_GetAttrString(module, "datetime_CAPI");
     PyDateTimeAPI = capsule == NULL ? NULL : PyCapsule_GetPointer(capsule, PyDateTime_CAPSULE_NAME);
-    Py_XDECREF(module); /* the capsule is kept, because it can own the functions' table */
+    /* The reference to the capsule is deliberately kept, because the capsule can own the C API table. */
+    Py_XDECREF(module);
     return PyDateTimeAPI == NULL ? -1 : 0;
 }
 

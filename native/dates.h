@@ -1,7 +1,7 @@
-/* Dates, and datetimes without a time zone, as items (pickles.h).
+/* Encoding of dates and naive datetimes as pickle items (pickles.h).
  *
- * The item is what pickle would write without its memo: the name of the class, and a call of it with the 4 or 10
- * bytes in which Python stores the value. So equal dates have equal items.
+ * The item is what pickle would write without its memo: the class name, followed by a call with the 4 or 10 bytes in
+ * which Python stores the value. Equal dates therefore have equal items.
  */
 
 #ifndef MAP_REDUCE_DATES_H
@@ -9,28 +9,29 @@
 
 #include "support.h"
 
-/* The opcode with which such an item begins, and the length of the longest. */
+/* First opcode of a pickled date or datetime, and the maximum length of its pickle item. */
 #define DATE_OPCODE 'c'
 #define DATE_BYTES_MAX 33
 
-/* Find the classes. -1: an exception. */
+/* Import the datetime C API. Return -1 with an exception set on failure. */
 int init_dates(void);
 
-/* Whether the object is exactly a date, or a datetime without a time zone and a fold. */
+/* Return whether the object is an exact date, or an exact datetime with no time zone and with fold 0. */
 int is_plain_date(PyObject *object);
 
-/* Write the item of such an object, and return its end. */
+/* Write the pickle item for an object that passes is_plain_date(), and return the end of the output. */
 char *put_date(char *at, PyObject *date);
 
-/* Whether a complete item begins here. */
+/* Return whether a complete pickled date or datetime starts at ``at``. */
 int has_date(const char *at, const char *end);
 
 size_t bytes_of_date(const char *item);
 
-/* NULL: an exception. */
+/* Unpickle a date or datetime. Return NULL with an exception set on failure. */
 PyObject *value_of_date(const char *item);
 
-/* Create the value of a valid "2026-12-31", or of "2026-12-31 23:59:00" if ``has_clock``. NULL: an exception. */
+/* Parse an already validated "2026-12-31", or "2026-12-31 23:59:00" if ``has_clock`` is set. Return NULL with an
+ * exception set on failure. */
 PyObject *parse_iso_date(const char *text, int has_clock);
 
 #endif

@@ -7,18 +7,20 @@ static const char TAIL[2] = "\x85R";
 #define RECENT_BITS 10
 
 typedef struct {
-    uint64_t word; /* the bytes of its text, then zeros */
+    uint64_t word; /* the Decimal's string form, padded with zeros */
     PyObject *value;
 } RecentDecimal;
 
-/* Short Decimals that were read. Quantities and rates repeat, and finding one is much faster than making it. */
+/* Cache of recently unpickled short Decimals. Values such as quantities and rates repeat, and a lookup is much
+ * faster than creating a Decimal. */
 static RecentDecimal recent[1 << RECENT_BITS];
 
 typedef struct {
     PyObject *value, *text;
 } WrittenDecimal;
 
-/* Decimals that were written, by their addresses. Readers give one object for a value that repeats. */
+/* Cache of the strings of recently pickled Decimals, keyed by object address. This works because readers reuse one
+ * object for a repeated value. */
 static WrittenDecimal written_lately[1 << RECENT_BITS];
 
 static inline size_t
@@ -27,7 +29,7 @@ place_of(uint64_t word)
     return (size_t)(word * 0x9e3779b97f4a7c15u >> (64 - RECENT_BITS));
 }
 
-/* NULL: an exception. */
+/* Return str(value), from the cache if possible. Return NULL with an exception set on failure. */
 static PyObject *
 text_of(PyObject *value)
 {
@@ -43,7 +45,8 @@ text_of(PyObject *value)
     return text;
 }
 
-/* The class, which is imported at its first use. NULL: an exception. */
+/* Return a borrowed reference to decimal.Decimal, which is imported on first use. Return NULL with an exception set
+ * on failure. */
 static PyObject *
 decimal_class(void)
 {
@@ -96,7 +99,8 @@ value_of_decimal(const char *item)
     const char *characters = item + DECIMAL_HEAD_BYTES + 1;
     size_t length = (unsigned char)characters[-1];
     uint64_t word = 0;
-    if (length <= sizeof word && memchr(characters, 'N', length) == NULL) { /* each NaN is an object of its own */
+    /* NaNs bypass the cache, because each NaN must be a distinct object. */
+    if (length <= sizeof word && memchr(characters, 'N', length) == NULL) {
         memcpy(&word, characters, length);
     }
     RecentDecimal *place = &recent[place_of(word)];

@@ -1,7 +1,8 @@
-/* Decimals as items (pickles.h).
+/* Encoding of Decimals as pickle items (pickles.h).
  *
- * The item is what pickle would write without its memo: the name of the class, and a call of it with the number's
- * text. It begins with the opcode of dates. Equal Decimals can have different items, so they are no plain keys.
+ * The item is what pickle would write without its memo: the class name, followed by a call with the number's string
+ * form. It starts with DATE_OPCODE, like a date. Equal Decimals can have different items, so they cannot be used as
+ * keys that are compared as bytes.
  */
 
 #ifndef MAP_REDUCE_DECIMALS_H
@@ -13,7 +14,7 @@
 #define DECIMAL_HEAD_BYTES (sizeof DECIMAL_HEAD - 1)
 #define DECIMAL_BYTES_MAX (DECIMAL_HEAD_BYTES + 3 + UINT8_MAX)
 
-/* Whether an item with the opcode of dates is a Decimal. This reads three bytes. */
+/* Return whether an item that starts with DATE_OPCODE is a Decimal. The first three bytes must be readable. */
 static inline int
 is_decimal_item(const char *item)
 {
@@ -26,13 +27,14 @@ bytes_of_decimal(const char *item)
     return DECIMAL_HEAD_BYTES + 3 + (unsigned char)item[DECIMAL_HEAD_BYTES];
 }
 
-/* Write the item of an object, and advance. 1: done; 0: it is not exactly a Decimal, or too long; -1: an exception. */
+/* Pickle a Decimal and advance ``*at``. Return 1 on success, 0 if the object is not an exact Decimal or is too long,
+ * or -1 with an exception set. */
 int put_decimal(char **at, PyObject *object);
 
-/* Whether a complete item begins here. */
+/* Return whether a complete pickled Decimal starts at ``at``. */
 int has_decimal(const char *at, const char *end);
 
-/* NULL: an exception. */
+/* Unpickle a Decimal. Return NULL with an exception set on failure. */
 PyObject *value_of_decimal(const char *item);
 
 #endif

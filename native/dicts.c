@@ -2,7 +2,7 @@
 
 #include "dicts.h"
 
-/* -1: an exception. */
+/* Insert ``count`` keys and values into the dict. Return 1 on success, or -1 with an exception set. */
 static int
 set_all(PyObject *dict, PyObject *const *keys, PyObject *const *values, Py_ssize_t count)
 {
@@ -14,7 +14,7 @@ set_all(PyObject *dict, PyObject *const *keys, PyObject *const *values, Py_ssize
     return 1;
 }
 
-/* Insert the next key with its int. -1: an exception. */
+/* Insert the next key and its int value into the dict. Return 1 on success, or -1 with an exception set. */
 static int
 take_pair(PyObject *dict, Lists *lists, SharedTexts *texts)
 {
@@ -26,7 +26,7 @@ take_pair(PyObject *dict, Lists *lists, SharedTexts *texts)
     return failed ? -1 : 1;
 }
 
-/* Insert keys with values of any other type; returns as take_pickle. */
+/* Insert keys whose values are not all ints. The return value is the same as for take_pickle(). */
 static int
 take_objects(PyObject *dict, const char **data, const char *end)
 {

@@ -1,6 +1,7 @@
-/* Filling a dict of Python's with the results of a job.
+/* Loads a job's results into a Python dict.
  *
- * Unlike pickle, this makes one object of the equal texts in tuples and dicts (shared_texts.h), which saves memory.
+ * Unlike pickle, this code shares one object among equal strings in tuples and dicts (shared_texts.h), which saves
+ * memory.
  */
 
 #ifndef MAP_REDUCE_DICTS_H
@@ -8,8 +9,8 @@
 
 #include "pickles.h"
 
-/* Put the keys and values of a pickled (keys, values) into the dict. 1: it is done, and ``data`` is the end of the
- * pickle; 0: pickle is to read it; -1: an exception. */
+/* Insert the contents of a pickled (keys, values) tuple into the dict. On success, return 1 and advance ``*data`` to
+ * the end of the pickle. Return 0 if the pickle module must read the data, or -1 with an exception set. */
 int take_pickle(PyObject *dict, const char **data, const char *end, SharedTexts *texts);
 
 #endif

@@ -1,4 +1,6 @@
-/* Loads the bytes of keys as numbers, and hashes them. The seeds are random, so nobody can choose keys that collide. */
+/* Loads the bytes of keys as integers, and hashes them. Random seeds prevent an attacker from choosing keys that
+ * collide.
+ */
 
 #ifndef MAP_REDUCE_HASHING_H
 #define MAP_REDUCE_HASHING_H
@@ -21,8 +23,8 @@ read_4(const char *at)
     return result;
 }
 
-/* Load up to 16 bytes, padded with zeros, as two numbers. The length of a word is unpredictable, so this avoids
- * branches: it reads the 16 bytes that end with the key, but nothing before ``from``. */
+/* Load a key of up to 16 bytes into two integers, padded with zeros. Key lengths are unpredictable, so to avoid
+ * branching on them, this reads the 16 bytes that end with the key. It never reads before ``from``. */
 static inline void
 load_short_key(const char *at, size_t bytes, const char *from, uint64_t *a, uint64_t *b)
 {
@@ -53,7 +55,7 @@ hash_of_short(const uint64_t seeds[2], uint64_t a, uint64_t b, uint32_t kind)
     return mix(mix(a ^ seeds[0], b ^ seeds[1]) ^ kind, seeds[1] | 1);
 }
 
-/* The hash of more than 16 bytes. */
+/* Hash a key that is longer than 16 bytes. */
 uint64_t hash_of_long(const uint64_t seeds[2], const char *at, size_t bytes);
 
 #endif

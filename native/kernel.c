@@ -1,11 +1,12 @@
-/* The module map_reduce._kernel: the innermost loops of tasks, compiled.
+/* The C extension map_reduce._kernel, which implements the innermost loops of tasks.
  *
- * map_reduce/util/native.py describes each function. Without this module the package gives the same results,
- * more slowly. The C code handles the plain cases, which are nearly all, and returns how far it came. Everything
- * unusual is left to the Python code, with its checks and messages, so no rule is written in two languages.
+ * map_reduce/util/native.py documents each function. Without this module, the package produces the same results more
+ * slowly. The C code is a fast path for the common ("plain") cases, which cover nearly all data, and returns the
+ * position where it stopped. Python code handles everything else, including validation and error messages, so no
+ * rule is implemented in both languages.
  *
- * A borrowed reference is never used after a call that can run Python code. Comparing keys can do that, if the
- * Python code has put a key of a user's class into the dict, and so can yield_periodically().
+ * A borrowed reference is never used after a call that can run Python code. Such calls include yield_periodically(),
+ * and key comparisons if the Python code has inserted an instance of a user-defined class into the dict.
  */
 
 #include "allocator.h"
@@ -28,7 +29,8 @@
 #include "table_type.h"
 #include "typed_cells.h"
 
-/* Increase this if a function comes, goes or changes its signature; util/native.py accepts no other version. */
+/* Increment this version when a function is added or removed, or its signature changes. util/native.py requires an
+ * exact match. */
 #define VERSION 28
 
 static PyMethodDef scanners[] = {

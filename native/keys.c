@@ -5,7 +5,8 @@
 #include "decimals.h"
 #include "lines.h"
 
-/* Longer tuples are left to pickle, which writes a text only once if many keys share it. */
+/* Maximum encoded size of a tuple key. Longer tuples are left to pickle, which writes a string only once if many
+ * keys share it. */
 #define TUPLE_BYTES_MAX 1024
 
 static int
@@ -31,7 +32,7 @@ is_plain_key(PyObject *key)
     return is_plain_part(key, 0);
 }
 
-/* Whether a key can have this item, which is no tuple, as its part number ``position``. */
+/* Return whether a non-tuple item is allowed as the key's element at ``position``. */
 static inline int
 accept_part(const char *item, NumberTypes *types, size_t position)
 {

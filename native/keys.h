@@ -1,9 +1,9 @@
-/* Keys as items (pickles.h), so that tables and packed pairs can compare them as bytes.
+/* Encoding of keys as pickle items (pickles.h), so that Table and Pairs can compare them as bytes.
  *
- * Such a key is text, bytes, an int of 64 bits, a float, a bool, a date, or a tuple of these. Two of them must be
- * equal exactly if their items are. But 1, 1.0 and True are equal, and have three items. So the keys of one table
- * have only one type of number in each position, which the first key with a number there decides. A key with another
- * type is refused, and so are NaN, -0.0 and None. The Python code then continues with a dict.
+ * A supported key is a str, bytes, 64-bit int, float, bool or date, or a tuple of these. Two keys must be equal if
+ * and only if their items are equal. However, 1, 1.0 and True are equal but have three different items. A table
+ * therefore allows only one numeric type at each position, determined by the first key that has a number there. Keys
+ * with another numeric type are rejected, as are NaN, -0.0 and None. The Python code then falls back to a dict.
  */
 
 #ifndef MAP_REDUCE_KEYS_H
@@ -11,22 +11,24 @@
 
 #include "pickles.h"
 
-/* The type of the numbers in each position of some keys, as an opcode; 0: there was none yet. */
+/* The numeric type seen at each position of a table's keys, as an opcode, or 0 if no number has occurred there yet. */
 typedef struct {
     unsigned char opcodes[32];
 } NumberTypes;
 
-/* Whether an object needs no stand-in (execution/shuffle/keys.py): hashing it cannot fail or run Python code, and
- * equal keys are equal in every process. Unlike the functions below, this is for keys that stay objects. */
+/* Return whether an object can be used as a key directly, without a stand-in (execution/shuffle/keys.py). Hashing
+ * such a key cannot fail or run Python code, and equal keys are equal in every process. Unlike the functions below,
+ * this check is for keys that remain Python objects. */
 int is_plain_key(PyObject *key);
 
-/* Write the item of a key. 1: done; 0: it is no such key, and a part of it can be written; -1: an exception. */
+/* Encode a key as a pickle item. Return 1 on success, 0 if the key is unsupported (it may have been partly written),
+ * or -1 with an exception set. */
 int write_key(OutBuffer *out, PyObject *key, NumberTypes *types);
 
-/* Whether a valid item is such a key. */
+/* Return whether a valid pickle item is a supported key. */
 int accept_key(const char *item, NumberTypes *types);
 
-/* Python's hash of the item's value. -1: an exception. */
+/* Return Python's hash of the item's value, or -1 with an exception set. */
 Py_hash_t hash_of_item(const char *item);
 
 #endif

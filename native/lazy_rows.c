@@ -2,15 +2,15 @@
 
 #include "lazy_rows.h"
 
-/* Both types. A column is a tuple of its name and its values. */
+/* Instance layout of both LazyRows and RowIterator. Each column is a (name, values) tuple. */
 typedef struct {
     PyObject_HEAD
     PyObject *columns, *template;
     Py_ssize_t start, end;
-    /* Only an iterator has the rest. */
-    Py_ssize_t last;                       /* the row that it gave last, or -1 */
-    PyObject *narrow, *narrow_template;    /* the columns that it gives, if not all */
-    PyObject *keys, *table;                /* it skips rows by a tuple of columns, if these are not NULL */
+    /* The remaining fields are used only by RowIterator. */
+    Py_ssize_t last;                       /* index of the most recent row, or -1 */
+    PyObject *narrow, *narrow_template;    /* subset of columns to yield, or NULL for all */
+    PyObject *keys, *table;                /* key columns and dict by which rows are filtered, or NULL */
     int keeps_matches;
 } Rows;
 
@@ -19,14 +19,15 @@ static PyTypeObject *iterator_type;
 #define NAME(column) PyTuple_GET_ITEM(column, 0)
 #define VALUES(column) PyTuple_GET_ITEM(column, 1)
 
-/* The caller has checked that the values are a sequence. NULL: an exception. */
+/* Return a column's value in row ``number``, or NULL with an exception set. The caller must have checked that the
+ * values are a sequence. */
 static inline PyObject *
 cell_at(PyObject *column, Py_ssize_t number)
 {
     return Py_TYPE(VALUES(column))->tp_as_sequence->sq_item(VALUES(column), number);
 }
 
-/* A dict with the names of the columns (rows.h). NULL: an exception. */
+/* Create a template dict (rows.h) whose keys are the column names. Return NULL with an exception set on failure. */
 static PyObject *
 new_template(PyObject *columns)
 {
@@ -133,7 +134,8 @@ rows_iter(Rows *self)
     return new_rows(iterator_type, self->columns, self->template, self->start, self->end);
 }
 
-/* The cell of a key with one column, or else a tuple. NULL without an exception: a cell is no int and no text. */
+/* Return a row's key: the cell itself for one key column, and otherwise a tuple. Return NULL without an exception if
+ * a cell is neither an int nor a str. */
 static inline PyObject *
 key_at(PyObject *columns, Py_ssize_t number)
 {
@@ -154,7 +156,7 @@ key_at(PyObject *columns, Py_ssize_t number)
     return key;
 }
 
-/* -1: an exception. */
+/* Return 1 if the key filter skips the row, 0 if it does not, or -1 with an exception set. */
 static inline int
 is_skipped(Rows *self, Py_ssize_t number)
 {
@@ -167,7 +169,8 @@ is_skipped(Rows *self, Py_ssize_t number)
     return has_match < 0 ? -1 : has_match != self->keeps_matches;
 }
 
-/* A row counts as taken before any Python code can run, and with it a thread that drains the iterator. */
+/* Return the next row. The position advances before any Python code can run, because another thread could then drain
+ * the iterator. */
 static PyObject *
 iterator_next(Rows *self)
 {
@@ -238,7 +241,7 @@ iterator_match(Rows *self, PyObject *args)
 {
     PyObject *keys, *table, *template;
     if (!PyArg_ParseTuple(args, "O!O!p", &PyTuple_Type, &keys, &PyDict_Type, &table, &self->keeps_matches) ||
-        (template = new_template(keys)) == NULL) { /* that checks the columns */
+        (template = new_template(keys)) == NULL) { /* called only to validate the columns */
         return NULL;
     }
     Py_DECREF(template);

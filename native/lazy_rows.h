@@ -1,7 +1,7 @@
-/* Rows that become dicts only when they are taken, so that a row which is dropped costs little.
+/* Rows that are converted to dicts only on access, so that discarding a row is cheap.
  *
- * map_reduce/util/native_columns.py describes the sequence and its iterator. Their columns are sequences, so a
- * cell of Arrow becomes an object only when its row needs it (arrow_values.h).
+ * map_reduce/util/native_columns.py documents the sequence and its iterator. The columns are sequences, so an Arrow
+ * cell becomes a Python object only when its row needs it (arrow_values.h).
  */
 
 #ifndef MAP_REDUCE_LAZY_ROWS_H
@@ -9,7 +9,7 @@
 
 #include "support.h"
 
-/* Add the types LazyRows and RowIterator to the module. -1: an exception. */
+/* Add the LazyRows and RowIterator types to the module. Return -1 with an exception set on failure. */
 int add_lazy_rows_types(PyObject *module);
 
 #endif

@@ -2,7 +2,8 @@
 
 #include "lines.h"
 
-/* A plain loop, which compilers vectorise; the count for 240 bytes fits into lanes of one byte. */
+/* Count line feeds with a simple loop that compilers vectorise. The count for a 240-byte chunk fits in 8-bit SIMD
+ * lanes. */
 static Py_ssize_t
 line_ends(const char *data, Py_ssize_t length)
 {
@@ -76,7 +77,7 @@ text_from(const char *data, Py_ssize_t length, int ascii, const char *errors)
     return text;
 }
 
-/* The length of the line that begins at ``*at``, without its end. ``*at`` moves on to the next line. */
+/* Return the length of the line at ``*at``, excluding its terminator, and advance ``*at`` to the next line. */
 static inline Py_ssize_t
 pass_line(const char **at, const char *end)
 {
@@ -117,7 +118,7 @@ lines_of(PyObject *Py_UNUSED(module), PyObject *arg)
         if (text == NULL) {
             Py_CLEAR(lines);
             if (PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) {
-                /* Decode all data again, so that the error names a position in the data, not in a line. */
+                /* Decode the whole buffer again, so that the error reports an offset in the buffer, not in the line. */
                 PyErr_Clear();
                 Py_XDECREF(PyUnicode_DecodeUTF8(data.buf, data.len, NULL));
             }
@@ -129,19 +130,19 @@ lines_of(PyObject *Py_UNUSED(module), PyObject *arg)
     return lines;
 }
 
-#define STEP 16 /* Python rounds the size of an object up to this anyway */
+#define STEP 16 /* Python rounds allocations up to a multiple of this size anyway */
 #define SIZES 32
 
 typedef struct {
     PyObject_HEAD
     PyObject *data; /* bytes */
-    const char *line, *after, *end; /* the next line, the one after it, and the end of the data */
-    Py_ssize_t length, left;        /* of the next line; how many are left */
-    PyObject *last[SIZES];          /* the last line of each size; it has room for the longest of that size */
+    const char *line, *after, *end; /* the next line, the line after it, and the end of the data */
+    Py_ssize_t length, left;        /* length of the next line, and number of remaining lines */
+    PyObject *last[SIZES];          /* latest str of each size class, allocated for the class's maximum length */
 } AsciiLines;
 
-/* Whether no other code could notice a change of this str; Python checks the same before ``text += more``. An
- * interned str has a hash. */
+/* Return whether a str can be modified in place without other code noticing. CPython makes the same check for ``text
+ * += more``. The hash test also excludes interned strings. */
 static inline int
 is_unshared(PyObject *text)
 {
@@ -153,7 +154,8 @@ is_unshared(PyObject *text)
     return Py_REFCNT(text) == 1 && ((PyASCIIObject *)text)->hash == -1;
 }
 
-/* One line ahead: then the processor has its length when it needs it, and searches while map runs. */
+/* Locate the next line in advance. The CPU can then overlap the search with the map function, and the length is
+ * ready when it is needed. */
 static inline void
 find_next(AsciiLines *lines)
 {
@@ -171,7 +173,7 @@ ascii_lines_next(AsciiLines *lines)
     Py_ssize_t length = lines->length;
     lines->left--;
     find_next(lines);
-    if (length == 0 || length >= SIZES * STEP) { /* there must be only one empty str */
+    if (length == 0 || length >= SIZES * STEP) { /* the empty str must remain a singleton */
         return text_from(line, length, 1, NULL);
     }
     PyObject **last = &lines->last[length / STEP];

@@ -1,8 +1,9 @@
-/* The lines of a text: all in a list, or one at a time for map.
+/* Splits text into lines, either as a list or one at a time for a map function.
  *
- * A short map function takes little longer than it takes to make its line, keep it in a list, and free it. So ASCII
- * text can be read through an iterator that makes each line when it is wanted. Mostly map does not keep the line.
- * Then the iterator is its only owner, and writes the next line of about that length into the same object.
+ * A short map function takes little longer than creating its line, storing it in a list and freeing it. ASCII text
+ * can therefore be read through an iterator that creates each line on demand. Most map functions do not keep a
+ * reference to the line. The iterator is then its only owner, and reuses the object for the next line of similar
+ * length.
  */
 
 #ifndef MAP_REDUCE_LINES_H
@@ -12,10 +13,12 @@
 
 int is_ascii(const char *data, Py_ssize_t length);
 
-/* Decode UTF-8 into a str. ``ascii``: the text is known to be ASCII. NULL: an exception. */
+/* Decode UTF-8 into a str. Set ``ascii`` if the data is known to be ASCII. Return NULL with an exception set on
+ * failure. */
 PyObject *text_from(const char *data, Py_ssize_t length, int ascii, const char *errors);
 
-/* Add count_line_ends, lines_of and the type AsciiLines to the module. -1: an exception. */
+/* Add count_line_ends(), lines_of() and the AsciiLines type to the module. Return -1 with an exception set on
+ * failure. */
 int add_line_functions(PyObject *module);
 
 #endif

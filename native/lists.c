@@ -25,7 +25,7 @@ joined(PyObject *Py_UNUSED(module), PyObject *lists)
             PyList_SET_ITEM(all, done++, Py_NewRef(item));
         }
     }
-    if (all != NULL && done < total) { /* a list was shortened meanwhile */
+    if (all != NULL && done < total) { /* a list shrank after its length was counted */
         Py_DECREF(all);
         return raise_length_mismatch();
     }
@@ -37,14 +37,15 @@ kinds_of(PyObject *Py_UNUSED(module), PyObject *arg)
 {
     PyObject *values = PySequence_Fast(arg, "values must be a collection");
     PyObject *kinds = values == NULL ? NULL : PySet_New(NULL);
-    PyTypeObject *last = NULL; /* is in the set, and so alive */
+    PyTypeObject *last = NULL; /* borrowed; the set keeps it alive */
     for (Py_ssize_t at = 0; kinds != NULL && at < PySequence_Fast_GET_SIZE(values); at++) {
         if (at + PREFETCH_DISTANCE < PySequence_Fast_GET_SIZE(values)) {
             PREFETCH(PySequence_Fast_GET_ITEM(values, at + PREFETCH_DISTANCE));
         }
         PyTypeObject *kind = Py_TYPE(PySequence_Fast_GET_ITEM(values, at));
         if (kind != last) {
-            Py_INCREF(kind); /* a metaclass may have a __hash__ or __eq__ in Python */
+            /* Hold a reference during the call, because a metaclass can define __hash__ or __eq__ in Python. */
+            Py_INCREF(kind);
             int failed = PySet_Add(kinds, (PyObject *)kind) < 0;
             Py_DECREF(kind);
             if (failed) {
@@ -57,11 +58,11 @@ kinds_of(PyObject *Py_UNUSED(module), PyObject *arg)
     return kinds;
 }
 
-/* A pair with the first 8 characters of its key, which decide most comparisons without reading the key. */
+/* A pair with the first 8 characters of its key. This prefix decides most comparisons without reading the key. */
 typedef struct {
     uint64_t first;
     PyObject *key, *value;
-    size_t number; /* keeps pairs with equal keys in their order */
+    size_t number; /* original index, which makes the sort stable */
 } Sorted;
 
 static int
@@ -131,7 +132,7 @@ dump_lists(PyObject *Py_UNUSED(module), PyObject *lists)
     return are_lists(items, PyTuple_GET_SIZE(lists)) ? pickle_of_lists(items, PyTuple_GET_SIZE(lists)) : NULL;
 }
 
-/* The characters of a line in UTF-8; NULL: it is no plain str, or has a line end or half a surrogate pair. */
+/* Return a line's UTF-8 bytes, or NULL if it is not an exact str or contains CR, LF or a lone surrogate. */
 static const char *
 text_of_line(PyObject *line, Py_ssize_t *bytes)
 {

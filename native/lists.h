@@ -5,7 +5,7 @@
 
 #include "support.h"
 
-/* Add these functions to the module. -1: an exception. */
+/* Add the functions of lists.c to the module. Return -1 with an exception set on failure. */
 int add_lists_functions(PyObject *module);
 
 #endif

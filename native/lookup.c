@@ -4,18 +4,18 @@
 #include "hashing.h"
 
 typedef struct {
-    uint32_t tag, key, value; /* key 0: the place is free */
+    uint32_t tag, key, value; /* key is 0 if the slot is empty */
 } Place;
 
 typedef struct {
     PyObject_HEAD
     PyObject *data; /* bytes */
     Place *places;
-    uint64_t room;  /* how many; always some more than are used */
+    uint64_t room;  /* number of slots; always greater than the number in use */
     uint64_t seeds[2];
 } Lookup;
 
-/* A key: text in UTF-8, or without that a number. */
+/* A lookup key: a UTF-8 string, or an integer if ``text`` is NULL. */
 typedef struct {
     const char *text;
     size_t bytes;
@@ -33,7 +33,7 @@ is_key(const Key *key, const char *item, const char *end)
     return key->text != NULL && key->bytes == bytes && memcmp(key->text, text, bytes) == 0;
 }
 
-/* The key's place, or the free one that it would get. */
+/* Return the slot that holds the key, or the empty slot where it would be inserted. */
 static Place *
 place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
 {
@@ -63,8 +63,8 @@ place_of(const Lookup *lookup, const Key *key, uint32_t *tag)
     }
 }
 
-/* Index the pickled (keys, values) at ``at``, and subtract their number from ``left``. Returns the end of the
- * pickle; NULL: it does not fit. */
+/* Index the pickled (keys, values) tuple at ``at``, and subtract its number of keys from ``*left``. Return the end
+ * of the pickle, or NULL if it cannot be indexed. */
 static const char *
 enter(Lookup *lookup, const char *at, const char *end, Py_ssize_t *left)
 {
@@ -124,7 +124,8 @@ lookup_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
             Py_DECREF(lookup);
             return PyErr_NoMemory();
         }
-        memset(lookup->places, 0, lookup->room * sizeof(Place)); /* reading first would cause two page faults */
+        /* Zero the slots explicitly. Reading an untouched page before writing it would cause two page faults. */
+        memset(lookup->places, 0, lookup->room * sizeof(Place));
         while (at != NULL && at < end) {
             at = enter(lookup, at, end, &left);
         }
@@ -147,7 +148,7 @@ lookup_dealloc(Lookup *lookup)
     Py_DECREF(type);
 }
 
-/* Whether the index can tell if it has this object. */
+/* Convert an object to a Key. Return 0 if the index cannot look up such an object. */
 static int
 as_key(PyObject *arg, Key *key)
 {
@@ -159,14 +160,14 @@ as_key(PyObject *arg, Key *key)
     else if (PyUnicode_CheckExact(arg)) {
         Py_ssize_t bytes = 0;
         if ((key->text = PyUnicode_AsUTF8AndSize(arg, &bytes)) == NULL) {
-            PyErr_Clear(); /* a lone surrogate */
+            PyErr_Clear(); /* the str contains a lone surrogate */
         }
         key->bytes = (size_t)bytes;
     }
     return key->text != NULL || !overflow;
 }
 
-/* The key's value. NULL: an exception or, without one, there is no such key. */
+/* Return the key's value. Return NULL with an exception set on failure, or without one if the key is missing. */
 static PyObject *
 value_of(Lookup *lookup, PyObject *arg)
 {
@@ -177,7 +178,8 @@ value_of(Lookup *lookup, PyObject *arg)
         return place->key == 0 ? NULL : value_of_item(PyBytes_AS_STRING(lookup->data) + place->value);
     }
     if (arg == Py_None || PyLong_CheckExact(arg) || PyBytes_CheckExact(arg) || PyTuple_CheckExact(arg)) {
-        PyObject_Hash(arg); /* it equals no key, but a tuple can have a list in it */
+        /* This object cannot equal any key. Hash it anyway, so that a tuple containing a list raises TypeError. */
+        PyObject_Hash(arg);
         return NULL;
     }
     PyObject *dict = PyObject_CallMethod((PyObject *)lookup, "as_dict", NULL);
@@ -212,7 +214,7 @@ value_or(Lookup *lookup, PyObject *arg, PyObject *otherwise)
     return value != NULL || PyErr_Occurred() ? value : Py_NewRef(otherwise);
 }
 
-/* get(key, default=None), as a Mapping has it: both can be passed by name. */
+/* Implement get(key, default=None). As in Mapping.get(), both arguments can be passed by keyword. */
 static PyObject *
 lookup_get(Lookup *lookup, PyObject *const *args, Py_ssize_t nargs, PyObject *names)
 {

@@ -1,14 +1,15 @@
-/* Looks up the results of a job in their pickles, for the functions of a later job.
+/* Looks up a job's results directly in their pickles, for use by the functions of a later job.
  *
- * A dict of them costs each worker two objects for each key, and a lookup visits four places that lie far apart. Here
- * the bytes stay as the reduce tasks wrote them (pickles.h), and an index tells where a key and its value are:
+ * A dict would cost each worker two objects per key, and each lookup would touch four distant memory locations.
+ * Instead, the bytes stay as the reduce tasks wrote them (pickles.h), and a hash index stores the offsets of each
+ * key and its value:
  *
- *     place │ tag: 32 bits of the key's hash │ key ──▶ item │ value ──▶ item │
+ *     slot │ tag: 32 bits of the key's hash │ key ──▶ item │ value ──▶ item │
  *
- * - A value becomes an object each time that it is looked up. So values must be numbers or None: a list could be
- *   changed, and a text that map puts into many pairs has to be one object. Keys must be str or int.
- * - Other objects can be equal to such keys, as 1.0 is to 1. They are looked up in ``self.as_dict()``, which the
- *   subclass in pickling/broadcast.py has.
+ * - Each lookup creates a new object for the value, so values must be numbers or None. A list could be mutated, and
+ *   a string that a map function puts into many pairs must be a single object. Keys must be str or int.
+ * - Objects of other types can equal such keys, as 1.0 equals 1. They are looked up in ``self.as_dict()``, which the
+ *   subclass in pickling/broadcast.py provides.
  */
 
 #ifndef MAP_REDUCE_LOOKUP_H
@@ -16,7 +17,7 @@
 
 #include "pickles.h"
 
-/* Add the type Lookup to the module. -1: an exception. */
+/* Add the Lookup type to the module. Return -1 with an exception set on failure. */
 int add_lookup_type(PyObject *module);
 
 #endif

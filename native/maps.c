@@ -1,27 +1,28 @@
-/* Ready-made map functions that add the words or lines of a text to a table.
+/* Built-in map functions that count the words or lines of a text in a Table.
  *
- * map_reduce/maps.py has the same functions for one line at a time, and documents their results. Here they
- * get the bytes of many lines, and create no object for a line, a word or a pair.
+ * map_reduce/maps.py has equivalent functions for one line at a time, and documents their results. The C versions
+ * receive the bytes of many lines, and create no objects for ASCII lines, their words or their pairs.
  *
  *     text │ ASCII lines ──────────▶ words or lines, in place ───────────▶ table
  *          │ other lines ──────────▶ str ─▶ str.split() ─▶ each part ────▶ table
  *
- * They stop at bytes that are not UTF-8. The caller then discards the table and maps these lines in Python, which
- * meets the same problem and reports it. So no rule is written in two languages.
+ * These functions stop at invalid UTF-8. The caller then discards the table and maps the same lines in Python, which
+ * encounters the same error and reports it. No rule is therefore implemented in both languages.
  */
 
 #include "maps.h"
 
 #include "words.h"
 
-/* The outcome of a step. DONE: all was added; NEEDS_PYTHON: Python must map the text; FAILED: an exception. */
+/* Outcome of adding text to a table: everything was added (DONE), Python must map the text (NEEDS_PYTHON), or an
+ * exception is set (FAILED). */
 typedef enum { DONE, NEEDS_PYTHON, FAILED } End;
 
-/* Which parts of each line are counted. */
+/* Options that determine which parts of each line are counted. */
 typedef struct {
-    int splits;       /* each word; otherwise the whole line */
-    int lowers;       /* non-ASCII text is to be made lower case, as ASCII text has been */
-    const char *from; /* where the text begins */
+    int splits;       /* whether to count words instead of whole lines */
+    int lowers;       /* whether to lowercase non-ASCII lines; ASCII letters are already lowercase */
+    const char *from; /* start of the input buffer */
 } Wanted;
 
 static End
@@ -83,7 +84,7 @@ add_str(Table *table, PyObject *key)
     return table->staged == GROUP ? add_group(table) : DONE;
 }
 
-/* A line that is not ASCII. */
+/* Count a line that contains non-ASCII characters, or its words. */
 static End
 add_other(Table *table, const char *at, const char *end, const Wanted *wanted)
 {
@@ -111,7 +112,8 @@ add_other(Table *table, const char *at, const char *end, const Wanted *wanted)
         ended = add_str(table, PyList_GET_ITEM(parts, part));
     }
     if (ended == DONE) {
-        ended = add_group(table); /* before what it points to is freed */
+        /* Flush the staged keys now, because they point into strings that are freed below. */
+        ended = add_group(table);
     }
     table->staged = 0;
     Py_XDECREF(parts);
@@ -187,8 +189,8 @@ whole_lines(PyObject *module, PyObject *args)
 
 #define AT_A_TIME 128
 
-/* Where the text begins in data[start:size]; -1: nowhere. Most places are ruled out by its first and last byte, which
- * compilers compare at many places at once. */
+/* Return the offset of the first occurrence of ``text`` in data[start:size], or -1. Comparing only the first and
+ * last byte rules out most positions, and compilers vectorise that loop. */
 static Py_ssize_t
 place_of(const char *text, Py_ssize_t length, const char *data, Py_ssize_t start, Py_ssize_t size)
 {

@@ -1,4 +1,4 @@
-/* A hash table that numbers different sequences of words (cells.h) from 0, in the order in which they come. */
+/* A hash table that assigns ids to distinct sequences of 64-bit words (cells.h), from 0 in insertion order. */
 
 #ifndef MAP_REDUCE_NUMBERING_H
 #define MAP_REDUCE_NUMBERING_H
@@ -8,13 +8,13 @@
 
 typedef struct {
     uint32_t hash;
-    uint32_t entry; /* the position of the sequence in the words; 0: the slot is free */
+    uint32_t entry; /* offset of the sequence in ``words``; 0 if the slot is empty */
 } NumberingSlot;
 
 typedef struct {
     NumberingSlot *slots;
-    uint64_t *words;  /* each sequence, after a word with its length and its number */
-    uint32_t *starts; /* the position of each sequence in the words */
+    uint64_t *words;  /* the sequences, each preceded by a word with its length and id */
+    uint32_t *starts; /* id -> offset of the sequence in ``words`` */
     size_t slot_count, word_count, word_room, count, start_room;
 } Numbering;
 
@@ -50,7 +50,7 @@ clear_numbering(Numbering *table)
     *table = (Numbering){0};
 }
 
-/* Double the slots. -1: an exception. */
+/* Double the number of slots. Return -1 with an exception set on failure. */
 static inline int
 grow_numbering(Numbering *table)
 {
@@ -93,7 +93,7 @@ are_same_words(const uint64_t *some, const uint64_t *others, size_t count)
     return at == count;
 }
 
-/* The number of a sequence, which is added if it is new. -1: an exception. */
+/* Return the id of a word sequence, inserting the sequence if it is new. Return -1 with an exception set on failure. */
 static inline int64_t
 number_of(Numbering *table, const uint64_t *words, size_t count, uint32_t hash)
 {

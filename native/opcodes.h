@@ -1,4 +1,4 @@
-/* The opcodes of pickle that items (pickles.h) consist of. Those of dates are in dates.h. */
+/* The pickle opcodes that items (pickles.h) use. The opcode for dates is in dates.h. */
 
 #ifndef MAP_REDUCE_OPCODES_H
 #define MAP_REDUCE_OPCODES_H

@@ -6,32 +6,32 @@
 
 typedef struct {
     uint64_t first;
-    uint64_t key, values; /* places */
+    uint64_t key, values; /* item locations; see BUFFER_BITS */
 } Entry;
 
-/* A place encodes the buffer of an item and its offset there, so the places of keys are in order of arrival.
- * Values are in the buffer of their key; instead of the buffer's number, their place holds how many values follow
- * the first. */
+/* A location holds a buffer number in its high bits and an offset in its low BUFFER_BITS bits, so key locations
+ * increase in insertion order. Values are always in their key's buffer, so the high bits of their location hold the
+ * number of values minus one instead. */
 #define BUFFER_BITS 40
 #define VALUES_MAX ((uint64_t)1 << (64 - BUFFER_BITS))
 
 typedef struct {
     PyObject_HEAD
-    Entry *entries, *spare; /* both are filled from the beginning, so that their use of memory can be measured */
+    Entry *entries, *spare; /* both are written from the start, so that their memory use can be measured */
     size_t count, room;
-    size_t group_count;     /* of the groups in ``spare``: key: the first of its entries; values: how many */
-    OutBuffer made;           /* the items of add() */
-    PyObject *segments;         /* a list of the segments that take() has received */
-    const char **buffers;   /* where all these begin */
+    size_t group_count;     /* groups in ``spare``, where key is the first entry's index and values is a count */
+    OutBuffer made;           /* items written by add() */
+    PyObject *segments;         /* list of the segments passed to take() */
+    const char **buffers;   /* buffer number -> start of ``made`` or of a segment */
     size_t buffer_room;
-    int kind;               /* of the keys; NO_ITEM: there was none yet */
-    int is_unordered;       /* keys need not come in Python's order, so they can be OTHERS */
+    int kind;               /* kind of the keys; NO_ITEM before the first key */
+    int is_unordered;       /* whether keys need not follow Python's sort order, which allows OTHERS */
     NumberTypes number_types;
     Repeats repeats;
-    SharedTexts texts;        /* of groups() */
-    size_t taken_values, nested_bytes; /* in segments: all values, and the size of the tuples, lists and dicts */
+    SharedTexts texts;        /* string cache for groups() */
+    size_t taken_values, nested_bytes; /* number of values in the segments, and size of the containers among them */
     size_t held_bytes;
-    int is_waiting;         /* the last add() has stopped at a list or dict that is referenced elsewhere */
+    int is_waiting;         /* whether the last add() stopped at a list or dict that is referenced elsewhere */
 } Pairs;
 
 static const char *
@@ -53,7 +53,7 @@ value_count_of(const Entry *entry)
     return 1 + (size_t)(entry->values >> BUFFER_BITS);
 }
 
-/* Register a buffer that can hold items. 1: done; -1: an exception. */
+/* Register a buffer that holds pickle items. Return 1 on success, or -1 with an exception set. */
 static int
 set_buffer(Pairs *pairs, size_t number, const char *buffer)
 {
@@ -71,7 +71,7 @@ set_buffer(Pairs *pairs, size_t number, const char *buffer)
     return 1;
 }
 
-/* Append an entry. 1: done; -1: an exception. */
+/* Append an entry. Return 1 on success, or -1 with an exception set. */
 static int
 add_entry(Pairs *pairs, uint64_t key, uint64_t values)
 {
@@ -99,7 +99,7 @@ update_tracked_bytes(Pairs *pairs)
     track_bytes(&pairs->held_bytes, made + 2 * pairs->count * sizeof(Entry));
 }
 
-/* The bytes by which a key that is no int is sorted: the characters of a text, or else the whole item. */
+/* Return the bytes by which a non-integer key is sorted: the UTF-8 of a string, or otherwise the whole pickle item. */
 static inline const char *
 text_of_key(const Pairs *pairs, const Entry *entry, size_t *bytes)
 {
@@ -111,7 +111,8 @@ text_of_key(const Pairs *pairs, const Entry *entry, size_t *bytes)
     return item;
 }
 
-/* The 7 bytes of a text that begin there, and how many there are: 8 for more. */
+/* Build a sort key from up to 7 bytes of ``text``, starting at ``from``. The lowest byte holds the number of bytes
+ * used, or 8 if more follow. */
 static uint64_t
 first_of_text(const char *text, size_t bytes, size_t from)
 {
@@ -142,8 +143,8 @@ first_of_key(const Pairs *pairs, const Entry *entry)
 
 #define FEW 48
 
-/* A stable radix sort: distribute the entries by the first eight bits that differ, then sort each bucket in the
- * same way, at most eight levels deep. The buckets soon fit into the processor's cache. */
+/* Sort entries by ``first`` with a stable MSD radix sort. Each pass distributes the entries by the highest eight
+ * bits that differ, and recurses into each bucket, at most eight levels deep. The buckets soon fit in the CPU cache. */
 static void
 sort_by_first(Entry *entries, Entry *spare, size_t count)
 {
@@ -188,7 +189,8 @@ sort_by_first(Entry *entries, Entry *spare, size_t count)
     }
 }
 
-/* The length of the common prefix of texts that have at least ``from`` bytes; SIZE_MAX: they are all equal. */
+/* Return the length of the keys' common prefix, or SIZE_MAX if all keys are equal. Every key must have at least
+ * ``from`` bytes. */
 static size_t
 common_prefix_bytes(const Pairs *pairs, const Entry *entries, size_t count, size_t from)
 {
@@ -210,10 +212,10 @@ common_prefix_bytes(const Pairs *pairs, const Entry *entries, size_t count, size
     return common;
 }
 
-/* Sort texts whose ``first`` begins at ``from``.
+/* Sort entries by their string keys. Each entry's ``first`` must hold the key bytes starting at offset ``from``.
  *
- * Texts that are equal so far are sorted again. The largest group of them is left to the loop, so calls are nested
- * at most log2(count) deep, however long the texts are. */
+ * Runs of keys that are equal so far are sorted again by later bytes. The loop handles the largest run instead of a
+ * recursive call, which limits the recursion depth to log2(count) regardless of key length. */
 static void
 sort_texts(const Pairs *pairs, Entry *entries, Entry *spare, size_t count, size_t from)
 {
@@ -271,7 +273,8 @@ accepts_kind(const Pairs *pairs, int kind)
     return is_possible && (pairs->kind == NO_ITEM || pairs->kind == kind);
 }
 
-/* 1: it is taken; 0: it is not plain, or has to wait, and nothing was done; -1: an exception. */
+/* Append a pair. Return 1 on success, 0 without adding it if the pair is unsupported or must be deferred, or -1 with
+ * an exception set. */
 static int
 add_pair(Pairs *pairs, PyObject *pair, int is_final)
 {
@@ -299,11 +302,11 @@ add_pair(Pairs *pairs, PyObject *pair, int is_final)
     }
     if (written <= 0) {
         if (made->bytes == NULL) {
-            pairs->count = 0; /* out of memory: everything written is lost */
+            pairs->count = 0; /* out of memory: the buffer and its contents are lost */
         }
         else {
             made->to = PyBytes_AS_STRING(made->bytes) + of_key;
-            if (set_buffer(pairs, 0, PyBytes_AS_STRING(made->bytes)) < 0) { /* it may have moved */
+            if (set_buffer(pairs, 0, PyBytes_AS_STRING(made->bytes)) < 0) { /* the buffer may have moved */
                 return -1;
             }
         }
@@ -386,7 +389,8 @@ pairs_dumped(Pairs *pairs, PyObject *arg)
     return finish_pickle(bytes, to, 0);
 }
 
-/* How many values the next key has; NULL: each has one. 0: that is not known. */
+/* Read the next key's number of values, which is 1 if ``*counts`` is NULL. Return 0 if the count is missing or
+ * invalid. */
 static uint64_t
 next_count(const char **counts, const char *end)
 {
@@ -402,8 +406,8 @@ next_count(const char **counts, const char *end)
     return count <= VALUES_MAX ? count : 0;
 }
 
-/* Add entries for the keys of a segment, which is a buffer of its own. 1: done; 0: the keys are of another kind;
- * -1: an exception. */
+/* Register a segment as a separate buffer, and add an entry for each of its keys. Return 1 on success, 0 if the keys
+ * are of another kind or the segment is unsupported, or -1 with an exception set. */
 static int
 take_lists(Pairs *pairs, const char *start, const char *end)
 {
@@ -583,7 +587,8 @@ pairs_pickled(Pairs *pairs, PyObject *args)
     char *to = put_mark(PyBytes_AS_STRING(made) + HEAD_BYTES);
     for (int values = 0; values < 2; values++) {
         for (Py_ssize_t at = 0; at < count; at++) {
-            const Entry *later = &entries[Py_MIN(at + 2 * PREFETCH_DISTANCE, count - 1)]; /* it has left the cache again */
+            /* Prefetch again, because the items have been evicted from the CPU cache since the sizing pass. */
+            const Entry *later = &entries[Py_MIN(at + 2 * PREFETCH_DISTANCE, count - 1)];
             const char *coming = values ? first_value_of(pairs, later) : item_of(pairs, later->key);
             for (size_t line = 0; line < (values ? 3 : 1); line++) {
                 PREFETCH((const void *)((uintptr_t)coming + 64 * line));
@@ -618,7 +623,7 @@ pairs_mean_nested_bytes(Pairs *pairs, PyObject *Py_UNUSED(none))
 static int
 have_equal_keys(const Pairs *pairs, const Entry *one, const Entry *other)
 {
-    if (one->first != other->first || pairs->kind == INTS) { /* ``first`` has all of an int */
+    if (one->first != other->first || pairs->kind == INTS) { /* ``first`` holds the entire integer key */
         return one->first == other->first;
     }
     const char *a = item_of(pairs, one->key), *b = item_of(pairs, other->key);

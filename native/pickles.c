@@ -15,7 +15,7 @@ number_at(const char *at, int bytes)
     return number;
 }
 
-/* Where the items of a tuple, list or dict begin. */
+/* Return a pointer to the first element of a pickled tuple, list or dict. */
 static const char *
 first_within(const char *item)
 {
@@ -28,11 +28,11 @@ is_end_within(const char *at)
     return *at == APPENDS || *at == TUPLE || *at == SETITEMS;
 }
 
-/* The length of an item that is no container. */
+/* Return the length in bytes of a non-container item. */
 static inline size_t
 bytes_of_scalar(const char *item)
 {
-    if ((unsigned char)*item == SHORT_TEXT) { /* the most common one */
+    if ((unsigned char)*item == SHORT_TEXT) { /* fast path for the most common opcode */
         return 2 + (size_t)(unsigned char)item[1];
     }
     switch ((unsigned char)*item) {
@@ -71,7 +71,7 @@ bytes_of_item(const char *item)
     return (size_t)(at + 1 - item);
 }
 
-/* As item_at(), for items that are no containers. */
+/* Like item_at(), but only for non-container items. */
 static inline int
 scalar_at(const char *at, const char *end, size_t *bytes)
 {
@@ -90,7 +90,7 @@ scalar_at(const char *at, const char *end, size_t *bytes)
     case SHORT_TEXT:
         kind = TEXTS;
         break;
-    case LONG: /* pickle uses fewer bytes if they are enough */
+    case LONG: /* require 8 bytes; the pickle module uses fewer if they suffice */
         kind = at[1] == 8 ? INTS : NO_ITEM;
         break;
     case INT1:
@@ -117,7 +117,7 @@ scalar_at(const char *at, const char *end, size_t *bytes)
     return kind;
 }
 
-/* The length of a tuple, list or dict; 0 if it is none, or incomplete. */
+/* Return the length of a pickled tuple, list or dict, or 0 if the data is incomplete or is not such a container. */
 static size_t
 bytes_of_nested(const char *item, const char *end, int depth)
 {
@@ -200,7 +200,8 @@ float_of_item(const char *item)
     return number;
 }
 
-/* A tuple of scalars cannot be part of a cycle. The garbage collector would find that out, at the price of a visit. */
+/* Untrack a tuple that contains only scalars, since it cannot be part of a cycle. The garbage collector would do the
+ * same, but only after traversing the tuple. */
 static void
 untrack_if_flat(PyObject *tuple)
 {
@@ -386,7 +387,7 @@ next_value(Lists *lists)
     return int_of_item(item);
 }
 
-/* A recently created int: the lists of an inverted index repeat the same ints. */
+/* Cache entry for a recently created int. The lists of an inverted index repeat the same ints many times. */
 typedef struct {
     PyObject *object;
     int64_t number;
@@ -394,22 +395,23 @@ typedef struct {
 
 #define KNOWN_MAX (1 << 16)
 
-/* What pickle calls its stack: values that are not in a list or tuple yet, and where open ones begin. */
+/* The unpickler's stack: values not yet added to a list or tuple, and the marks where unfinished containers start. */
 typedef struct {
     PyObject **values;
     size_t count, room;
     size_t marks[DEPTH_MAX + 3];
     int depth;
     Known *known;
-    uint64_t last_known; /* the capacity, a power of two, minus one */
-    int64_t misses;      /* minus hits */
+    uint64_t last_known; /* index mask of ``known``: its power-of-two capacity minus one */
+    int64_t misses;      /* cache misses minus hits */
     SharedTexts texts;
 } Stack;
 
 static PyObject *
 int_for(Stack *stack, int64_t number)
 {
-    if (stack->misses > (int64_t)stack->last_known) { /* the cache could be full by now, and does not help */
+    /* Bypass the cache once it has missed often enough to be full, because it is not helping. */
+    if (stack->misses > (int64_t)stack->last_known) {
         return PyLong_FromLongLong(number);
     }
     Known *known = &stack->known[(uint64_t)number & stack->last_known];
@@ -424,7 +426,7 @@ int_for(Stack *stack, int64_t number)
     return Py_XNewRef(known->object);
 }
 
-/* 1: it is on the stack; -1: an exception. */
+/* Push a value onto the stack, stealing its reference. Return 1 on success, or -1 with an exception set. */
 static int
 push(Stack *stack, PyObject *value)
 {
@@ -446,8 +448,8 @@ push(Stack *stack, PyObject *value)
     return 1;
 }
 
-/* The last values as a tuple, or as the items of the empty list before them. 1: it is on the stack; 0: there are not
- * so many, or no such list; -1: an exception. */
+/* Replace the top ``values`` stack entries with a tuple, or move them into the empty list below them. Return 1 on
+ * success, 0 if there are too few entries or no such list, or -1 with an exception set. */
 static int
 close_last(Stack *stack, size_t values, int is_list)
 {
@@ -476,8 +478,8 @@ close_last(Stack *stack, size_t values, int is_list)
     return push(stack, made);
 }
 
-/* Read a run of ints, of which the lists of an inverted index mostly consist. 1: they are on the stack; -1: an
- * exception. */
+/* Push a run of consecutive ints, which make up most of an inverted index. Return 1 on success, or -1 with an
+ * exception set. */
 static int
 read_ints(Stack *stack, const char **from, const char *end)
 {
@@ -493,7 +495,8 @@ read_ints(Stack *stack, const char **from, const char *end)
     return done;
 }
 
-/* Execute one opcode, and advance. 1: done; 0: this module does not write that opcode; -1: an exception. */
+/* Execute one pickle opcode and advance. Return 1 on success, 0 for an opcode that this module never writes, or -1
+ * with an exception set. */
 static int
 read_next(Stack *stack, const char **at, const char *end)
 {
@@ -532,7 +535,7 @@ read_next(Stack *stack, const char **at, const char *end)
         case INTS:
             done = push(stack, int_for(stack, int_of_item(*at)));
             break;
-        default: { /* also a whole dict */
+        default: { /* includes entire dicts */
             const char *item = *at;
             done = push(stack, stack->depth > 1 ? read_part(&item, &stack->texts) : read_item(&item, &stack->texts));
         }

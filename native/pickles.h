@@ -1,17 +1,18 @@
 /* Fast writing and reading of pickled lists.
  *
- * Map outputs hold (keys, counts, values), and results hold (keys, values). They are written as pickle writes
- * them, with two differences that pickle accepts: all items of a list are appended at once, not a thousand at a
- * time, and everything is one frame. Only pickles of this form are read here. has_lists() refuses all others, and
- * pickle reads them. Keys with ints can be read without creating an object for each item. Python encodes
- * and decodes text that is not ASCII.
+ * Map outputs hold (keys, counts, values), and results hold (keys, values). They are written as the pickle module
+ * would write them, with two differences that it accepts: all elements of a list are appended in one batch instead
+ * of a thousand at a time, and the whole pickle is one frame. This code reads only pickles of that form. has_lists()
+ * rejects all others, which the pickle module then reads. Keys with int values can be read without creating an
+ * object for each item. Python's codec encodes and decodes non-ASCII strings.
  *
- * Most of the time is spent on the objects, which lie all over memory, not on the bytes. So each object is
- * prefetched (PREFETCH_DISTANCE) and read only once.
+ * Most of the time is spent accessing the objects, which are scattered across memory, and not on the bytes. Each
+ * object is therefore prefetched (PREFETCH_DISTANCE) and read only once.
  *
- * An *item* is the pickle of one plain value: text, bytes, a number, None, a date, a Decimal, or a tuple, list or
- * dict of these. Its first bytes give its kind and its end, and it refers to nothing before it. So items can be moved,
- * sorted and written again unchanged, and an object is created only if the value is needed (pairs.h).
+ * An *item* is the pickle of one plain value: a str, bytes, a number, None, a date, a Decimal, or a tuple, list or
+ * dict of these. An item is self-contained: its own bytes determine its kind and length, and it has no references to
+ * earlier data. Items can therefore be moved, sorted and copied unchanged, and an object is created only if the
+ * value is needed (pairs.h).
  */
 
 #ifndef MAP_REDUCE_PICKLES_H
@@ -21,32 +22,37 @@
 #include "shared_texts.h"
 
 typedef struct {
-    const char *key, *value; /* the next of each */
+    const char *key, *value; /* next key and next value to read */
     Py_ssize_t count;
-    const char *end;         /* of the pickle */
+    const char *end;         /* end of the pickle */
 } Lists;
 
-/* Whether the data begins with such a pickle, whose values are ints; with a list of counts between the two, or without. */
+/* Return whether the data starts with a pickled (keys, values) tuple whose values are all ints, and if so,
+ * initialize ``lists``. If ``counts`` is set, an empty list of counts must come between the keys and the values. */
 int has_lists(const char *data, const char *end, int counts, Lists *lists);
 
 int64_t next_value(Lists *lists);
 
-/* The value of such a pickle, and where it ends. NULL: an exception or, without one, pickle has to read it. */
+/* Load a pickle that this module wrote, and set ``*end`` to its end. Return NULL with an exception set on failure,
+ * or without one if the pickle module must read the data. */
 PyObject *value_of_pickle(const char *data, const char **end);
 
-/* An output buffer. A pickle is written up to ``to``, in a bytes object that is usually longer. */
+/* A growable output buffer. ``to`` is the write position within a bytes object that is usually over-allocated. */
 typedef struct {
     PyObject *bytes;
     char *to, *end;
-    int takes_decimals; /* only for a shuffle: the cache knows stored items and results by their bytes */
+    /* Whether Decimals are accepted. This is set only for shuffles, because the cache identifies stored items and
+     * results by their bytes. */
+    int takes_decimals;
 } OutBuffer;
 
-/* -1: there is no memory, and an exception. */
+/* Allocate an empty output buffer. Return 1 on success, or -1 with MemoryError set. */
 int init_out_buffer(OutBuffer *out);
 
 int grow_out_buffer(OutBuffer *out, size_t bytes);
 
-/* 1: there is room for so many bytes; -1: an exception, and what was written is gone. */
+/* Ensure that the buffer has space for ``bytes`` more bytes. Return 1 on success, or -1 with an exception set, in
+ * which case the buffer's contents are lost. */
 static inline int
 make_room(OutBuffer *out, size_t bytes)
 {
@@ -59,7 +65,7 @@ written_bytes(const OutBuffer *out)
     return (size_t)(out->to - PyBytes_AS_STRING(out->bytes));
 }
 
-/* Returns as make_room(). */
+/* Append one opcode. The return value is the same as for make_room(). */
 static inline int
 write_opcode(OutBuffer *out, int opcode)
 {
@@ -70,18 +76,19 @@ write_opcode(OutBuffer *out, int opcode)
     return 1;
 }
 
-/* 1: the value was written; 0: it is no text, bytes, number, date or None, and nothing was written; -1: an exception. */
+/* Pickle a scalar value. Return 1 on success, 0 without writing anything if the value is not a supported str, bytes,
+ * number, date or None, or -1 with an exception set. */
 int write_item(OutBuffer *out, PyObject *value);
 
-/* Tuples, lists and dicts have opcodes at both ends, with items between them. They can be nested this deep. */
+/* Maximum nesting depth of tuples, lists and dicts. A container's items are enclosed by opening and closing opcodes. */
 #define DEPTH_MAX 8
 
 enum { NO_ITEM, TEXTS, INTS, OTHERS };
 
-/* Return the kind of the item at this position, and its length in ``bytes``. */
+/* Return the kind of the pickle item at ``at``, and store its length in ``*bytes``. */
 int item_at(const char *at, const char *end, size_t *bytes);
 
-/* The length of an item that is known to be valid. */
+/* Return the length in bytes of a pickle item that is known to be valid. */
 size_t bytes_of_item(const char *item);
 
 static inline int
@@ -92,34 +99,35 @@ is_container_item(const char *item)
 
 int is_int(const char *item);
 
-/* Whether it is an int, a float, a bool or None. */
+/* Return whether the item is an int, a float, a bool or None. */
 int is_number(const char *item);
 
-/* The value of an item that is an int, or a float. */
+/* Decode an int item or a float item. */
 int64_t int_of_item(const char *item);
 double float_of_item(const char *item);
 
-/* The characters of an item that is text, in UTF-8. */
+/* Return a pointer to the UTF-8 data of a string item, and store its length in ``*bytes``. */
 const char *text_of_item(const char *item, size_t *bytes);
 
-/* The value of a valid item. NULL: an exception. */
+/* Create the Python object for a valid pickle item. Return NULL with an exception set on failure. */
 PyObject *value_of_item(const char *item);
 
-/* The same, and move on to the next item. Texts inside tuples, lists and dicts come from the cache, if there is one. */
+/* Like value_of_item(), but also advance to the next item. Strings inside tuples, lists and dicts are shared through
+ * ``cache`` unless it is NULL. */
 PyObject *read_item(const char **item, SharedTexts *cache);
 
-/* Where the first list of such a pickle begins; NULL: it is none. */
+/* Skip a pickle's protocol and frame header. Return the start of the first list, or NULL if the header is missing. */
 const char *after_head(const char *data, const char *end);
 
-/* Skip the mark before a list's items, the end of a list, or an empty list. NULL: something else is there. */
+/* Skip the opening opcodes of a list, its closing opcode, or an empty list. Return NULL if the data does not match. */
 const char *after_mark(const char *at, const char *end);
 const char *after_items(const char *at, const char *end);
 const char *after_empty_list(const char *at, const char *end);
 
-/* Whether a tuple of so many lists ends there, and the pickle with it. */
+/* Return whether the opcodes at ``at`` build a tuple of ``lists`` lists and then end the pickle. */
 int is_last(const char *at, const char *end, int lists);
 
-/* Write numbers and items where there is room for them, and return their end. */
+/* The put_* functions write into space that the caller has reserved, and return the end of their output. */
 static inline char *
 put_number(char *at, uint64_t number, int bytes)
 {
@@ -158,9 +166,9 @@ put_value(char *at, int64_t value)
     return put_number(at, (uint64_t)value, bytes);
 }
 
-/* Write the opcodes around items. finish_pickle() writes the head, and returns the bytes of a tuple of ``lists`` lists,
- * or of a single list without a tuple. */
-#define HEAD_BYTES 11 /* protocol and frame */
+/* Write the opcodes that surround a list's items. finish_pickle() writes the header and returns the finished pickle:
+ * a tuple of ``lists`` lists, or a single bare list if ``lists`` is 0. */
+#define HEAD_BYTES 11 /* PROTO and FRAME opcodes with their arguments */
 char *put_mark(char *at);
 char *put_end_of_list(char *at);
 char *put_empty_list(char *at);

@@ -1,7 +1,7 @@
-/* Everything that differs between compilers. No other file uses an extension of C; support.h includes this one.
+/* Compiler-specific code. No other file uses non-standard C features. support.h includes this header.
  *
- * GCC and Clang use their built-in functions. MSVC has none of them, and no ints of 128 bits. With
- * -DMAP_REDUCE_PORTABLE, any compiler takes the branches of MSVC on Windows, and those in plain C elsewhere.
+ * GCC and Clang use their builtins. MSVC has neither those builtins nor 128-bit integers. With
+ * -DMAP_REDUCE_PORTABLE, any compiler uses the MSVC branches on Windows and the standard C branches elsewhere.
  */
 
 #ifndef MAP_REDUCE_PORTABLE_H
@@ -24,7 +24,7 @@
 #if defined(__SSE2__) || (defined(_MSC_VER) && defined(_M_X64))
 #define HAS_SSE2
 #include <emmintrin.h>
-#elif defined(HAS_GCC_BUILTINS) && defined(__AARCH64EL__) && defined(__ARM_NEON) /* untested with MSVC, so not used */
+#elif defined(HAS_GCC_BUILTINS) && defined(__AARCH64EL__) && defined(__ARM_NEON) /* NEON is untested with MSVC */
 #define HAS_NEON
 #include <arm_neon.h>
 #endif
@@ -43,7 +43,7 @@
 #define PREFETCH_FOR_WRITING PREFETCH
 #endif
 
-/* The number of zeros below the lowest 1. The number must not be 0. */
+/* Count the trailing zero bits of a nonzero number. */
 static inline int
 trailing_zeros(uint64_t number)
 {
@@ -62,7 +62,7 @@ trailing_zeros(uint64_t number)
 #endif
 }
 
-/* The number of zeros above the highest 1. The number must not be 0. */
+/* Count the leading zero bits of a nonzero number. */
 static inline int
 leading_zeros(uint64_t number)
 {
@@ -81,7 +81,7 @@ leading_zeros(uint64_t number)
 #endif
 }
 
-/* Set *sum to x + y, and return whether that has overflowed. */
+/* Set *sum to x + y, and return whether the addition overflowed. */
 static inline int
 add_overflows(int64_t x, int64_t y, int64_t *sum)
 {
@@ -93,7 +93,7 @@ add_overflows(int64_t x, int64_t y, int64_t *sum)
 #endif
 }
 
-/* ---- Ints of 128 bits, without a sign or in two's complement ---- */
+/* ---- 128-bit integers, unsigned or in two's complement ---- */
 
 typedef struct {
     uint64_t low, high;
@@ -109,7 +109,7 @@ wide_of_builtin(unsigned __int128 number)
 }
 #endif
 
-/* number * 2 ** shift, for a shift of 0 to 63. */
+/* Return number * 2 ** shift. The shift must be between 0 and 63. */
 static inline Wide
 wide_of_int(int64_t number, int shift)
 {
@@ -147,7 +147,7 @@ wide_magnitude(Wide number)
     return is_negative_wide(number) ? wide_negated(number) : number;
 }
 
-/* The remaining functions are for numbers without a sign. */
+/* The remaining functions treat their arguments as unsigned. */
 
 static inline Wide
 wide_product(uint64_t x, uint64_t y)
@@ -163,7 +163,7 @@ wide_product(uint64_t x, uint64_t y)
 #endif
 }
 
-/* number >> shift, for a shift of 0 to 127. */
+/* Return number >> shift. The shift must be between 0 and 127. */
 static inline Wide
 wide_shifted_right(Wide number, int shift)
 {
@@ -176,7 +176,7 @@ wide_shifted_right(Wide number, int shift)
 #endif
 }
 
-/* high * 2 ** 64 / divisor, rounded down, for a divisor below 2 ** 63. */
+/* Return high * 2 ** 64 / divisor, rounded down. The divisor must be less than 2 ** 63. */
 static inline Wide
 wide_quotient(uint64_t high, uint64_t divisor)
 {
@@ -193,21 +193,22 @@ wide_quotient(uint64_t high, uint64_t divisor)
 #endif
 }
 
-/* The nearest float. */
+/* Convert a 128-bit integer to the nearest double. */
 static inline double
 float_of_wide(Wide number)
 {
 #ifdef HAS_GCC_BUILTINS
     return (double)BUILTIN_OF(number);
 #else
-    /* 63 bits are kept, and the last shows whether a 1 was dropped, so converting them is the only rounding. */
+    /* Keep 63 bits, and set the lowest if any nonzero bit was dropped (a sticky bit), so that the result is rounded
+     * only once. */
     int shift = number.high ? 65 - leading_zeros(number.high) : (int)(number.low >> 63);
     uint64_t dropped = shift < 64 ? number.low << 1 << (63 - shift) : number.low | (number.high & (shift > 64));
     return ldexp((double)(int64_t)(wide_shifted_right(number, shift).low | (dropped != 0)), shift);
 #endif
 }
 
-/* The value of a float that is a whole number below 2 ** 127. */
+/* Convert a double to a 128-bit integer. The value must be a whole number less than 2 ** 127. */
 static inline Wide
 wide_of_float(double number)
 {

@@ -27,7 +27,7 @@ new_row(PyObject *template, PyObject *names, PyObject *const *values)
     return row;
 }
 
-/* The length of the tuples in ``columns``. -1: an exception. */
+/* Return the common length of the tuples in ``columns``, or -1 with an exception set. */
 static Py_ssize_t
 count_rows(PyObject *names, PyObject *columns)
 {
@@ -51,7 +51,8 @@ count_rows(PyObject *names, PyObject *columns)
     return count;
 }
 
-/* It takes tuples, since hashing a name can run Python code, which could change a list. */
+/* Convert columns to a list of row dicts. The arguments are tuples because hashing a name can run Python code, which
+ * could modify a list. */
 static PyObject *
 rows_of(PyObject *Py_UNUSED(module), PyObject *args)
 {

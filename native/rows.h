@@ -1,7 +1,7 @@
-/* Rows as dicts, for the readers of tables.
+/* Creates row dicts for the table readers.
  *
- * All rows of a table have the same keys. Copying a dict that has them, and replacing its values, is faster than
- * filling an empty dict: the copy is made in one piece, and never grows.
+ * All rows of a table have the same keys. Copying a template dict with those keys and replacing its values is faster
+ * than filling an empty dict, because the copy is made in one step and is never resized.
  */
 
 #ifndef MAP_REDUCE_ROWS_H
@@ -9,13 +9,13 @@
 
 #include "support.h"
 
-/* A dict with the names in a tuple as its keys. NULL: an exception. */
+/* Create a template dict whose keys are the names in a tuple. Return NULL with an exception set on failure. */
 PyObject *new_row_template(PyObject *names);
 
-/* A copy of that dict, with one of ``values`` for each name. NULL: an exception. */
+/* Copy a template dict and assign one of ``values`` to each name. Return NULL with an exception set on failure. */
 PyObject *new_row(PyObject *template, PyObject *names, PyObject *const *values);
 
-/* Add rows_of() and are_scalars() to the module. -1: an exception. */
+/* Add rows_of() and are_scalars() to the module. Return -1 with an exception set on failure. */
 int add_row_functions(PyObject *module);
 
 #endif

@@ -1,23 +1,23 @@
-/* Reads cells from the buffers of Arrow's arrays (cells.h), in the layout of Arrow's columnar format.
+/* Reads cells (cells.h) directly from the buffers of arrays in the Arrow columnar format.
  *
- * readers/columns/arrow.py describes each array as the tuple that read_column() parses. Texts must be valid UTF-8.
- * All positions are checked against the sizes of the buffers.
+ * readers/columns/arrow.py describes each array with a tuple, which read_column() parses. Strings must be valid
+ * UTF-8. All offsets are checked against the buffer sizes.
  */
 
 #include "scan_arrow.h"
 
 #define CODES_REMEMBERED 4096
 
-/* If texts have codes, then ``items`` and ``text`` are those of their dictionary. */
+/* The buffers of one Arrow column. For dictionary-encoded strings, ``items`` and ``text`` belong to the dictionary. */
 typedef struct {
     int kind;
-    Py_ssize_t width;       /* the bytes of a number, or of the position of a text; bools are bits */
+    Py_ssize_t width;       /* size in bytes of a number or a string offset; bools are single bits */
     int is_signed;
-    long long least, most;  /* other ints and codes are not plain */
-    Py_ssize_t offset;      /* of the first row in the buffers */
-    Py_buffer valid, items; /* without the former, there are no nulls */
+    long long least, most;  /* supported range of integers and dictionary indices */
+    Py_ssize_t offset;      /* index of the first row in the buffers */
+    Py_buffer valid, items; /* validity bitmap (empty if there are no nulls) and data */
     Py_buffer text, codes;
-    Py_ssize_t code_width;  /* 0: there are no codes */
+    Py_ssize_t code_width;  /* size of a dictionary index; 0 if the column has no dictionary */
 } Column;
 
 static inline int
@@ -30,7 +30,7 @@ bit_at(const Py_buffer *bits, Py_ssize_t at)
 #define READ_INT(bits) (column->is_signed ? (int64_t)*(int##bits##_t *)READ(int##bits##_t) \
                                           : (int64_t)*(uint##bits##_t *)READ(uint##bits##_t))
 
-/* Whether the int fits in *number. */
+/* Read an integer into ``*number``, and return whether it fits in an int64_t. */
 static inline int
 read_int(const Column *column, const Py_buffer *ints, Py_ssize_t width, Py_ssize_t row, int64_t *number)
 {
@@ -54,7 +54,7 @@ read_int(const Column *column, const Py_buffer *ints, Py_ssize_t width, Py_ssize
     }
 }
 
-/* Whether the cell is plain. */
+/* Read one cell of a column, and return whether the fast path supports it. */
 static inline int
 read_cell(const Column *column, Py_ssize_t row, Cell *cell, uint32_t *known_keys)
 {
@@ -110,14 +110,14 @@ is_width(Py_ssize_t bytes)
     return bytes > 0 && bytes <= 16 && (bytes & (bytes - 1)) == 0;
 }
 
-/* Whether a buffer has room for so many items. */
+/* Return whether a buffer is large enough for ``count`` items of ``width`` bytes. */
 static inline int
 holds(const Py_buffer *buffer, size_t count, Py_ssize_t width)
 {
     return is_width(width) && count <= (size_t)(buffer->len / width);
 }
 
-/* -1: an exception, and nothing has to be released. */
+/* Parse and validate a column's description. On failure, return -1 with an exception set and no buffers to release. */
 static int
 read_column(PyObject *description, Py_ssize_t rows, Column *column)
 {

@@ -1,4 +1,4 @@
-/* The scanner of Arrow's columns: see scan_arrow.c. */
+/* The scanner for Arrow columns. See scan_arrow.c. */
 
 #ifndef MAP_REDUCE_SCAN_ARROW_H
 #define MAP_REDUCE_SCAN_ARROW_H

@@ -1,9 +1,10 @@
-/* Picks the wanted members of JSON objects, one in each line (cells.h). The text must be valid UTF-8.
+/* Extracts selected members from JSON Lines into Cells (cells.h). The input must be valid UTF-8.
  *
- * The whole line is checked. It is plain if it is an object by RFC 8259 that is not nested deeply, and its wanted
- * members are neither objects nor arrays. Of members with the same name, the last one counts.
+ * Each line is validated in full. A line is plain (supported by the fast path) if it is an RFC 8259 object that is
+ * not deeply nested, and its selected members are neither objects nor arrays. If a name is repeated, the last member
+ * wins.
  *
- * Each skip_… function gets the position of a value, and returns the position after it; NULL if it is not plain.
+ * Each skip_* function takes the position of a value, and returns the position after it, or NULL if it is not plain.
  */
 
 #include "scan_json.h"
@@ -11,7 +12,7 @@
 #include "byte_search.h"
 
 #define DEPTH_MAX 32
-#define NUMBER_BYTES_MAX 400 /* Python refuses ints with very many digits */
+#define NUMBER_BYTES_MAX 400 /* Python rejects ints with too many digits */
 #define ESCAPED_NAME_BYTES_MAX 256
 
 typedef struct {
@@ -39,7 +40,7 @@ skip_spaces(const char *at, const char *end)
     return at;
 }
 
-/* The number with four hexadecimal digits; -1 if there is none. */
+/* Parse four hexadecimal digits. Return -1 if they are missing or invalid. */
 static long
 read_hex(const char *at, const char *end)
 {
@@ -51,7 +52,7 @@ read_hex(const char *at, const char *end)
     return code;
 }
 
-/* The character for a backslash and this letter; 0 if there is none. */
+/* Return the character that a backslash followed by ``letter`` stands for, or 0 if the escape is invalid. */
 static char
 escaped_letter(char letter)
 {
@@ -72,7 +73,7 @@ write_utf8(char *out, long code)
     return out;
 }
 
-/* An Unescape for a string that skip_string() has checked. Half a surrogate pair is not plain. */
+/* Unescape callback for a JSON string that skip_string() has validated. Return -1 for a lone surrogate. */
 static Py_ssize_t
 unescape(const char *at, Py_ssize_t length, char *start)
 {
@@ -102,7 +103,7 @@ unescape(const char *at, Py_ssize_t length, char *start)
     return out - start;
 }
 
-/* The first quote, backslash or control character, or the end. */
+/* Return a pointer to the next quote, backslash or control character, or ``end`` if there is none. */
 static inline const char *
 find_special(const char *at, const char *end)
 {
@@ -200,7 +201,7 @@ skip_array(const char *at, const char *end, int depth)
     return is_at(at, end, ']') ? at + 1 : NULL;
 }
 
-/* Note a member's value if it is wanted. 0: its name is not plain. */
+/* Record a member's value if the member is selected. Return 0 if its name cannot be unescaped by the fast path. */
 static inline int
 note_member(Members *wanted, Span name, Span value)
 {
@@ -270,7 +271,7 @@ read_value(Span value, Cell *cell)
     }
 }
 
-/* Add the line at ``*line``, and move on to the next one. */
+/* Add the line at ``*line`` as a row, and advance to the next line on success. */
 static inline RowEnd
 add_line(Cells *cells, Members *wanted, const char **line, const char *end)
 {
@@ -293,7 +294,7 @@ add_line(Cells *cells, Members *wanted, const char **line, const char *end)
     return ended;
 }
 
-/* -1: an exception. */
+/* Initialize ``wanted`` from a tuple of member names. Return -1 with an exception set on failure. */
 static int
 init_members(Members *wanted, PyObject *names)
 {

@@ -1,4 +1,4 @@
-/* The scanner of JSON lines: see scan_json.c. */
+/* The scanner for JSON Lines. See scan_json.c. */
 
 #ifndef MAP_REDUCE_SCAN_JSON_H
 #define MAP_REDUCE_SCAN_JSON_H

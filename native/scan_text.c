@@ -1,6 +1,6 @@
-/* Picks the wanted cells of lines with fields, and of rows of CSV (cells.h). The text must be valid UTF-8.
+/* Extracts selected fields from delimited lines and CSV rows into Cells (cells.h). The input must be valid UTF-8.
  *
- * Fields are given by their positions, from 0, or from the end if they are negative.
+ * Fields are selected by zero-based index. Negative indices count from the end of the row.
  */
 
 #include "scan_text.h"
@@ -9,17 +9,18 @@
 #include "typed_cells.h"
 #include "words.h"
 
-#define PARTS_MAX 4096 /* a row with more cells is not plain, unless only its first ones are needed */
+/* Maximum number of cells per row. Longer rows are left to Python, unless only their leading cells are needed. */
+#define PARTS_MAX 4096
 
 typedef struct {
     Py_ssize_t positions[FIELDS_MAX];
-    Py_ssize_t needed; /* how many parts of a line have to be found at most */
-    CsvCell *parts;    /* of the current row */
-    const char *types; /* for each part, its type and its decimal mark (typed_cells.h) */
+    Py_ssize_t needed; /* maximum number of cells to locate in each line */
+    CsvCell *parts;    /* cells of the current row */
+    const char *types; /* two characters per column: its type and its decimal mark (typed_cells.h) */
     Py_ssize_t type_bytes;
 } Picker;
 
-/* -1: an exception. */
+/* Initialize a picker from a tuple of field indices. Return -1 with an exception set on failure. */
 static int
 init_picker(Picker *picker, PyObject *fields)
 {
@@ -50,7 +51,7 @@ cell_of(const CsvCell *part)
     return text_cell(part->start, part->length, part->is_escaped ? undouble_quotes : NULL);
 }
 
-/* Add a row with typed parts. Those that are not wanted have to fit their types, too. */
+/* Add a row whose columns have types. Cells that are not selected must also be valid for their types. */
 static inline RowEnd
 pick_typed(Cells *cells, const Picker *picker, Py_ssize_t count)
 {
@@ -70,7 +71,7 @@ pick_typed(Cells *cells, const Picker *picker, Py_ssize_t count)
     return end != ROW_ADDED ? end : found < cells->fields ? ROW_NOT_PLAIN : add_row(cells, wanted);
 }
 
-/* Add the row that has ``count`` parts. */
+/* Add the selected cells of the current row, which has ``count`` cells. */
 static inline RowEnd
 pick(Cells *cells, const Picker *picker, Py_ssize_t count)
 {
@@ -86,7 +87,7 @@ pick(Cells *cells, const Picker *picker, Py_ssize_t count)
     return add_row(cells, wanted);
 }
 
-/* Whether a text has white space that is not ASCII. */
+/* Return whether the text contains non-ASCII whitespace. */
 static int
 has_other_space(const char *at, const char *end)
 {
@@ -106,7 +107,8 @@ has_other_space(const char *at, const char *end)
     return 0;
 }
 
-/* Find the first parts of a line as str.split() does, and return their number; -1 if the line is not plain. */
+/* Locate the leading fields of a line as str.split() would, and return their count. Return -1 if non-ASCII
+ * whitespace requires Python to split the line. */
 static inline Py_ssize_t
 split_at_spaces(const char *line, const char *end, const Picker *picker)
 {
@@ -137,7 +139,7 @@ find_separator(const char *at, const char *end, const char *separator, Py_ssize_
     return end;
 }
 
-/* Do the same as str.split(separator), except that an empty line has no parts. */
+/* Split a line like str.split(separator), except that an empty line has no fields. */
 static inline Py_ssize_t
 split_at(const char *at, const char *end, const Picker *picker, const char *separator, Py_ssize_t length)
 {
@@ -179,7 +181,7 @@ scan_lines(PyObject *module, PyObject *args)
     return result;
 }
 
-/* Whether a row can be one of the headers, which are tuples of bytes. */
+/* Return whether a row might equal one of the headers, which are tuples of bytes. */
 static inline int
 is_like_header(const CsvCell *parts, Py_ssize_t count, PyObject *headers)
 {

@@ -1,4 +1,4 @@
-/* The scanners of lines with fields, and of CSV: see scan_text.c. */
+/* The scanners for delimited lines and for CSV. See scan_text.c. */
 
 #ifndef MAP_REDUCE_SCAN_TEXT_H
 #define MAP_REDUCE_SCAN_TEXT_H

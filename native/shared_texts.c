@@ -9,7 +9,7 @@
 #define TEXT_BYTES_MAX 15
 
 struct SharedText {
-    uint64_t a, b; /* the characters and their number */
+    uint64_t a, b; /* the string's bytes and length, as packed by load_text() */
     PyObject *text;
 };
 
@@ -23,7 +23,8 @@ new_shared_texts(size_t pickled_bytes)
     return (SharedTexts){NULL, places - 1};
 }
 
-/* Up to 15 bytes as two numbers that differ for different texts. The reads overlap, and stay within the text. */
+/* Pack up to 15 bytes into two integers that uniquely identify the string. The reads can overlap, but stay within
+ * the string. */
 static inline void
 load_text(const char *text, size_t bytes, uint64_t *a, uint64_t *b)
 {

@@ -1,7 +1,7 @@
-/* One str for each short text that occurs again and again inside tuples and dicts.
+/* A cache that shares one str object for each short string that repeats inside tuples and dicts.
  *
- * The keys of dicts repeat from row to row, and so do the parts of keys that are tuples. A shared str saves memory,
- * and is hashed only once. A text keeps its place in the cache, since frequent texts tend to come first.
+ * Dict keys repeat from row to row, and so do the elements of tuple keys. A shared str saves memory and is hashed
+ * only once. Entries are never evicted, because frequent strings tend to appear first.
  */
 
 #ifndef MAP_REDUCE_SHARED_TEXTS_H
@@ -11,16 +11,16 @@
 
 typedef struct SharedText SharedText;
 
-/* All zeros is an empty cache. */
+/* A zero-initialized struct is a valid empty cache. */
 typedef struct {
-    SharedText *places; /* NULL until the first text comes */
-    size_t mask;        /* number of places - 1 */
+    SharedText *places; /* allocated on first use */
+    size_t mask;        /* number of slots - 1 */
 } SharedTexts;
 
-/* Return an empty cache that suits so many bytes of pickles. */
+/* Return an empty cache that is sized for ``pickled_bytes`` bytes of pickled data. */
 SharedTexts new_shared_texts(size_t pickled_bytes);
 
-/* Decode UTF-8. NULL: an exception. */
+/* Decode UTF-8, reusing a cached str if possible. Return NULL with an exception set on failure. */
 PyObject *shared_text(SharedTexts *cache, const char *text, size_t bytes);
 
 void clear_shared_texts(SharedTexts *cache);

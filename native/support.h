@@ -1,4 +1,4 @@
-/* Small helpers that the other files of the compiled module share. */
+/* Small helpers shared by the other files of the C extension. */
 
 #ifndef MAP_REDUCE_SUPPORT_H
 #define MAP_REDUCE_SUPPORT_H
@@ -10,36 +10,38 @@
 
 #include "portable.h"
 
-/* A loop over items that lie all over memory prefetches the item that is this many steps ahead. */
+/* Number of items to prefetch ahead in loops whose items are scattered across memory. */
 #define PREFETCH_DISTANCE 8
 
-/* So many pairs take longer than the 5 ms after which a waiting thread asks for the interpreter's lock. If the
- * lock were released more often, that thread would be woken each time, come too late, and never ask. */
+/* Number of pairs to process between releases of the GIL. They take longer than the 5 ms switch interval, after
+ * which a waiting thread requests the GIL. With more frequent releases, that thread would wake up each time, fail to
+ * acquire the GIL, and restart its wait without ever making the request. */
 #define PAIRS_PER_YIELD (1 << 19)
 
-/* An entry of a PyMethodDef table. */
+/* PyMethodDef entry for a METH_FASTCALL function. */
 #define FASTCALL(name) {#name, (PyCFunction)(void (*)(void))name, METH_FASTCALL, NULL}
 
-/* Run signal handlers and let other threads run, as the interpreter's own loop does. -1: a handler has raised. */
+/* Run signal handlers and let other threads run, as the interpreter's main loop does. Return -1 if a handler raised
+ * an exception. */
 int yield_now(void);
 
-/* Call yield_now() at regular intervals. ``done`` is the number of pairs handled so far. */
+/* Call yield_now() once every PAIRS_PER_YIELD pairs. ``done`` is the number of pairs processed so far. */
 static inline int
 yield_periodically(Py_ssize_t done)
 {
     return done % PAIRS_PER_YIELD ? 0 : yield_now();
 }
 
-/* Create a type, and add it to the module. -1: an exception. */
+/* Create a type from ``spec`` and add it to the module. Return -1 with an exception set on failure. */
 int add_type(PyObject *module, PyType_Spec *spec);
 
-/* Record that a table or a set of pairs now uses ``now`` bytes. ``held_bytes`` is its own counter. */
+/* Record that a Table or Pairs object now uses ``now`` bytes. ``held_bytes`` points to that object's counter. */
 void track_bytes(size_t *held_bytes, size_t now);
 
-/* The sum of these counters: memory that Python's count of objects does not show. */
+/* Return the total memory recorded by track_bytes(). Python's object count does not reflect this memory. */
 size_t total_tracked_bytes(void);
 
-/* The hash of a tuple, computed from the hashes of its parts. The formula is that of Python's Objects/tupleobject.c. */
+/* Incremental computation of a tuple's hash from its elements' hashes, as in CPython's Objects/tupleobject.c. */
 #define TUPLE_HASH_START 2870177450012600261u
 
 static inline uint64_t
@@ -56,7 +58,7 @@ finish_tuple_hash(uint64_t state, uint64_t length)
     return state == UINT64_MAX ? 1546275796 : (Py_hash_t)state;
 }
 
-/* Load an int of 128 bits in the machine's order of bytes, as Arrow has it. */
+/* Load a 128-bit integer in native byte order, which is how Arrow stores it. */
 static inline Wide
 read_wide(const char *at)
 {
@@ -65,10 +67,10 @@ read_wide(const char *at)
     return (Wide){halves[PY_BIG_ENDIAN], halves[PY_LITTLE_ENDIAN]};
 }
 
-/* hash((key,)) % prime, as in execution/shuffle/keys.py, computed from the key's own hash. */
+/* Compute hash((key,)) % prime from the key's own hash. The result must match execution/shuffle/keys.py. */
 uint64_t partition_hash(Py_hash_t hash, uint64_t prime);
 
-/* Checks of arguments. 1: they are right; 0: TypeError is set. */
+/* Argument checks. Each returns 1 if the arguments are valid, or 0 with TypeError set. */
 int has_arguments(Py_ssize_t nargs, Py_ssize_t least, Py_ssize_t most);
 int is_dict(PyObject *arg);
 int are_lists(PyObject *const *arg, Py_ssize_t count);

@@ -30,14 +30,15 @@ hash_of(const Table *table, const Slot *slot)
                                      : hash_of_short(table->seeds, slot->a, slot->b, slot->kind);
 }
 
-/* Allocate empty slots, each within one cache line; ``memory`` is the pointer to free. malloc keeps it for the
- * next task's table (keep_freed in allocator.c). A large table uses huge pages: its slots are visited in random
- * order, so with small pages most accesses would miss the TLB. */
+/* Allocate empty slots, aligned so that none crosses a cache line. ``*memory`` receives the pointer to free. malloc
+ * retains that memory for the next task's table (keep_freed in allocator.c). Large tables use huge pages, because
+ * slots are accessed in random order, and with small pages most accesses would miss the TLB. */
 static Slot *
 new_slots(size_t count, void **memory)
 {
     size_t bytes = count * sizeof(Slot), unit = bytes < HUGE_PAGE_BYTES ? sizeof(Slot) : HUGE_PAGE_BYTES;
-    char *result = *memory = PyMem_RawMalloc(bytes + unit); /* glibc's aligned_alloc may never use it again */
+    /* Align manually, because glibc's aligned_alloc may never reuse the memory once it is freed. */
+    char *result = *memory = PyMem_RawMalloc(bytes + unit);
     if (result == NULL) {
         return NULL;
     }
@@ -50,7 +51,7 @@ new_slots(size_t count, void **memory)
     return memset(result, 0, bytes);
 }
 
-/* Replace the table's slots. */
+/* Free the table's slots and install new ones. */
 static void
 set_slots(Table *table, Slot *slots, void *memory, size_t count)
 {
@@ -85,7 +86,7 @@ grow(Table *table)
     return 0;
 }
 
-/* Copy a long key's characters into the table's own memory. NULL: there is no memory. */
+/* Copy a long key's characters into memory that the table owns. Return NULL if out of memory. */
 static const char *
 copy_key(Table *table, const char *key, size_t bytes)
 {
@@ -106,7 +107,8 @@ copy_key(Table *table, const char *key, size_t bytes)
     return copy;
 }
 
-/* 1: added; 0: refused; -1: there is no memory. */
+/* Add one staged pair. Return 1 on success, 0 if the sum would overflow or the table is full, or -1 if out of
+ * memory. */
 static int
 add_one(Table *table, Staged *pair)
 {
@@ -236,7 +238,7 @@ pickle_of(Slot *const *slots, Py_ssize_t count, int counts)
     size_t most = HEAD_BYTES + 16;
     for (Py_ssize_t at = 0; at < count; at++) {
         PREFETCH(slots[at + PREFETCH_DISTANCE < count ? at + PREFETCH_DISTANCE : at]);
-        most += 2 * bytes_of(slots[at]->kind) + 15; /* two bytes of UTF-8 for one of Latin-1, at most */
+        most += 2 * bytes_of(slots[at]->kind) + 15; /* a Latin-1 character needs at most two bytes in UTF-8 */
     }
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)most);
     if (made == NULL) {
@@ -274,7 +276,8 @@ free_table_contents(Table *table)
     }
     table->chunks = NULL;
     forget_order(table);
-    Log log = table->log; /* freeing a value can run Python code */
+    /* Detach the log first, because freeing a value can run Python code. */
+    Log log = table->log;
     table->log = (Log){NULL, NULL, 0, 0};
     for (size_t at = 0; at < log.count; at++) {
         Py_DECREF(log.values[at]);

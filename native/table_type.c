@@ -4,13 +4,13 @@
 #include "keys.h"
 #include "lines.h"
 
-/* Stage a plain str, and return whether that was possible. */
+/* Stage a key that is an exact str, and return whether it was staged. */
 static int
 stage_str(Table *table, PyObject *key, int64_t value)
 {
 #if PY_VERSION_HEX < 0x030C0000
     if (PyUnicode_READY(key) < 0) {
-        PyErr_Clear(); /* out of memory; the Python code will meet the same error */
+        PyErr_Clear(); /* out of memory; the Python fallback will hit the same error */
         return 0;
     }
 #endif
@@ -21,7 +21,7 @@ stage_str(Table *table, PyObject *key, int64_t value)
     return 1;
 }
 
-/* Stage any other key if it has an item, and return whether it has. */
+/* Stage a non-string key as a pickle item, and return whether it was staged. */
 static int
 stage_as_item(Table *table, PyObject *key, int64_t value)
 {
@@ -32,7 +32,7 @@ stage_as_item(Table *table, PyObject *key, int64_t value)
         written = write_key(item, key, &table->number_types);
     }
     if (written < 0) {
-        PyErr_Clear(); /* out of memory; the Python code will meet the same error */
+        PyErr_Clear(); /* out of memory; the Python fallback will hit the same error */
     }
     if (written <= 0 || written_bytes(item) > KEY_BYTES_MAX) {
         return 0;
@@ -41,7 +41,8 @@ stage_as_item(Table *table, PyObject *key, int64_t value)
     return 1;
 }
 
-/* The last value that was converted, since the next one is usually the same object. It must stay alive meanwhile. */
+/* The most recently converted int, cached because the next value is usually the same object. The reference is
+ * borrowed, so the object must stay alive while it is cached. */
 typedef struct {
     PyObject *object;
     int64_t value;
@@ -89,7 +90,7 @@ make_room_in_log(Table *table, Log *log)
     return 0;
 }
 
-/* add_staged() for these pairs. ``logs``: keep their values. */
+/* Call add_staged() for these pairs. If ``logs`` is set, also append their values to the log. */
 static inline int
 add_and_log(Table *table, PyObject *const *pairs, int logs)
 {
@@ -298,7 +299,8 @@ table_listed(Table *table, PyObject *Py_UNUSED(none))
         PyErr_SetString(PyExc_ValueError, "deal() must be called first");
         return NULL;
     }
-    size_t *places = PyMem_RawCalloc(table->used + 1, sizeof(size_t)); /* of the values of each key */
+    /* For each key id, this array first counts the values, and then holds their offset in the output. */
+    size_t *places = PyMem_RawCalloc(table->used + 1, sizeof(size_t));
     PyObject *keys = PyList_New((Py_ssize_t)table->used), *counts = PyList_New((Py_ssize_t)table->used);
     PyObject *values = PyList_New((Py_ssize_t)log->count), *all = NULL;
     size_t place = 0, at = 0;
@@ -350,7 +352,8 @@ table_merge(Table *table, PyObject *arg)
         lists.count = -1;
     }
     while (done < lists.count && added == count) {
-        PyObject *decoded = NULL; /* text that is not ASCII ends the group, and is freed after it */
+        /* A non-ASCII key is decoded into a temporary str. It ends the group, and is freed once the group is added. */
+        PyObject *decoded = NULL;
         count = 0;
         while (count < GROUP && done + count < lists.count && decoded == NULL) {
             size_t bytes = bytes_of_item(lists.key);
@@ -512,7 +515,7 @@ static PyType_Spec spec = {
     .slots = type_slots,
 };
 
-/* Whether our partitions equal those from Python's own hash. Another build of Python can hash differently. */
+/* Check that the table assigns the same partitions as Python's hash(). Other builds of Python can hash differently. */
 static int
 hashes_as_python_does(void)
 {

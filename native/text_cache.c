@@ -6,7 +6,7 @@
 PyObject *
 decode_text(const char *data, Py_ssize_t length, const char *encoding)
 {
-    if (length == 1 && is_ascii(data, 1)) { /* Python has one object for each of these */
+    if (length == 1 && is_ascii(data, 1)) { /* Python has a singleton for each ASCII character */
         return PyUnicode_FromOrdinal(*data);
     }
     if (encoding != NULL && !is_ascii(data, length)) {
@@ -15,7 +15,8 @@ decode_text(const char *data, Py_ssize_t length, const char *encoding)
     return text_from(data, length, 0, NULL);
 }
 
-/* Fill ``words`` as described at CachedText. Whole words are read, because copying ``length`` bytes is slower. */
+/* Fill ``words`` in the format of CachedText. Reading and masking whole words is faster than copying ``length``
+ * bytes. */
 static inline void
 load_words(uint64_t *words, const char *data, Py_ssize_t length)
 {

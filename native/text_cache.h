@@ -1,8 +1,9 @@
-/* Makes the str objects of cells, and uses the same object again for a short text that repeats.
+/* Creates str objects for cells, and reuses the same object when a short string repeats.
  *
- * Most columns have few different values. Finding one here is faster than making and freeing a str, and its hash is
- * already known when map uses it as a key. The cache has one place for each text, and a new text replaces the old one.
- * A column whose texts are seldom found stops using it, so that they do not replace those of other columns.
+ * Most columns have few distinct values. A cache lookup is faster than creating and freeing a str, and the string's
+ * hash is already computed when the map function uses it as a key. The cache is direct-mapped: each string has one
+ * possible slot, and replaces the previous entry there. A column with few hits stops using the cache, so that it
+ * does not evict the strings of other columns.
  */
 
 #ifndef MAP_REDUCE_TEXT_CACHE_H
@@ -14,24 +15,25 @@
 #define CACHED_BYTES_MAX (8 * CACHED_WORDS - 1)
 #define CACHE_BITS 12
 
-/* A column stops using the cache when it has had this many more misses than hits. */
+/* A column stops using the cache once its misses exceed its hits by more than this number. */
 #define CACHE_MISSES_MAX 1024
 
 typedef struct {
-    uint64_t words[CACHED_WORDS]; /* the bytes of the text, then zeros; the last byte is its length */
+    uint64_t words[CACHED_WORDS]; /* the string's bytes, padded with zeros; the last byte holds its length */
     PyObject *text;
 } CachedText;
 
-/* All zeros are an empty cache. All its texts must have the same encoding. */
+/* A zero-initialized struct is a valid empty cache. All strings in one cache must have the same encoding. */
 typedef struct {
     CachedText places[1 << CACHE_BITS];
 } TextCache;
 
-/* Decode bytes in an encoding that extends ASCII; ``encoding`` is NULL for UTF-8. NULL: an exception. */
+/* Decode bytes in an ASCII-compatible encoding, or in UTF-8 if ``encoding`` is NULL. Return NULL with an exception
+ * set on failure. */
 PyObject *decode_text(const char *data, Py_ssize_t length, const char *encoding);
 
-/* Do the same through the cache. Memory can be read up to ``end``. ``misses`` is the column's own counter, which
- * begins at 0. */
+/* Like decode_text(), but use the cache. Memory must be readable up to ``end``. ``misses`` points to the column's
+ * own miss counter, which starts at 0. */
 PyObject *cached_text(TextCache *cache, int *misses, const char *data, Py_ssize_t length, const char *end,
                       const char *encoding);
 

@@ -3,8 +3,8 @@
 #include "typed_cells.h"
 #include "dates.h"
 
-#define WHOLE_DIGITS_MAX 15 /* longer numbers can be ids, and lose digits as floats */
-#define DIGITS_MAX 18       /* as many as always fit in 63 bits */
+#define WHOLE_DIGITS_MAX 15 /* longer numbers may be ids, and would lose digits as floats */
+#define DIGITS_MAX 18       /* this many digits always fit in an int64_t */
 #define FLOAT_BYTES_MAX 48
 
 static inline int
@@ -26,7 +26,7 @@ become(Cell *cell, int kind, int64_t number)
     return ROW_ADDED;
 }
 
-/* Digits without a leading zero, perhaps with a minus and a fraction. */
+/* Parse a number that has no leading zeros, with an optional minus sign and fractional part. */
 static RowEnd
 read_number(Cell *cell, char type, char mark)
 {
@@ -66,7 +66,7 @@ read_number(Cell *cell, char type, char mark)
     return become(cell, type == 'i' ? CELL_INT : CELL_DECIMAL + (int)places, number);
 }
 
-/* The number in two digits; -1 if they are none, or if it is larger than ``most``. */
+/* Parse two decimal digits. Return -1 if they are not digits, or if the number is greater than ``most``. */
 static inline int
 two_digits(const char *at, int most)
 {
@@ -74,7 +74,7 @@ two_digits(const char *at, int most)
     return number <= most ? number : -1;
 }
 
-/* 2026-12-31, or 2026-12-31 23:59:00. */
+/* Parse a date such as 2026-12-31, or a datetime such as 2026-12-31 23:59:00 if ``has_clock`` is set. */
 static RowEnd
 read_time(Cell *cell, int has_clock)
 {
@@ -126,7 +126,8 @@ read_typed(Cell *cell, char type, char mark)
     return type == 'b' ? read_bool(cell) : read_number(cell, type, mark);
 }
 
-/* Convert a str to a Python value. NULL: an exception or, without one, the cell is not plain. */
+/* Convert a str to a value of the column's type. Return NULL with an exception set on failure, or without one if the
+ * cell must be converted in Python. */
 static PyObject *
 convert_cell(PyObject *string, char type, char mark)
 {
@@ -163,7 +164,8 @@ read_cells(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "O!CC", &PyList_Type, &strings, &type, &mark)) {
         return NULL;
     }
-    /* Creating the list can start the garbage collector. The loop cannot, so no Python code changes ``strings``. */
+    /* Creating the list can trigger garbage collection, but the loop cannot, so no Python code can modify
+     * ``strings`` during the loop. */
     PyObject *values = PyList_New(0);
     for (Py_ssize_t at = 0; values != NULL && at < PyList_GET_SIZE(strings); at++) {
         PyObject *value = convert_cell(PyList_GET_ITEM(strings, at), (char)type, (char)mark);

@@ -3,14 +3,14 @@
 #include "values.h"
 #include "hashing.h"
 
-/* Only a few of the objects that can be large are remembered, because this keeps them alive. */
+/* Track only a few potentially large objects, because tracking an object keeps it alive. */
 #define KNOWN_LARGE 8
 #define LARGE_TEXT (1 << 14)
 
-/* Shorter objects can be written again and again. */
+/* Objects whose pickle is shorter than this may be written any number of times. */
 #define LONG_BYTES 32
 
-/* The limit for objects that are written again, besides an eighth of all. */
+/* Maximum total size of repeated objects, in addition to one eighth of the output. */
 #define KNOWN_BYTES_MAX ((size_t)1 << 16)
 
 static inline int
@@ -28,10 +28,10 @@ clear_repeats(Repeats *repeats)
     }
 }
 
-/* A set of the lists, dicts and long objects that are written already. */
+/* Identity set of the lists, dicts and long objects that have already been written. */
 typedef struct {
     PyObject **places;
-    size_t count, room; /* the room is 0, or a power of two */
+    size_t count, room; /* the capacity (``room``) is 0 or a power of two */
 } Visited;
 
 static PyObject **
@@ -44,7 +44,7 @@ place_of(const Visited *visited, PyObject *object)
     return &visited->places[at];
 }
 
-/* 1: the object is new; 0: it is not; -1: an exception. */
+/* Add an object to the set. Return 1 if it is new, 0 if it was already present, or -1 with an exception set. */
 static int
 visit(Visited *visited, PyObject *object)
 {
@@ -74,7 +74,7 @@ visit(Visited *visited, PyObject *object)
 typedef struct {
     OutBuffer *out;
     Repeats *repeats;
-    Visited *visited; /* NULL: the caller knows that no list or dict occurs twice */
+    Visited *visited; /* NULL if the caller guarantees that no list or dict occurs twice */
 } Writer;
 
 static inline PyObject **
@@ -83,10 +83,10 @@ known_place(Repeats *repeats, PyObject *value, int is_large)
     return &repeats->objects[((uintptr_t)value >> 4) % (is_large ? KNOWN_LARGE : KNOWN)];
 }
 
-/* Whether a long object was written before. 1: it was; 0: not, or not lately; -1: an exception.
+/* Return 1 if a long object has been written before, 0 if it has not (or not recently), or -1 with an exception set.
  *
- * With a set of visited objects the answer is exact. So equal values give equal pickles, by which a change of them is
- * detected (execution/shuffle/value_file.py). */
+ * With a set of visited objects, the result is exact. Equal values then produce equal pickles, which
+ * execution/shuffle/value_file.py relies on to detect modified values. */
 static int
 is_repeated(const Writer *writer, PyObject *value, size_t bytes)
 {
@@ -104,7 +104,7 @@ is_repeated(const Writer *writer, PyObject *value, size_t bytes)
 
 static inline int write_part(const Writer *writer, PyObject *value, int depth);
 
-/* As write_value(). */
+/* Pickle a tuple, list or dict. The return value is the same as for write_value(). */
 static int
 write_container(const Writer *writer, PyObject *value, int depth)
 {
@@ -137,11 +137,11 @@ write_part(const Writer *writer, PyObject *value, int depth)
     OutBuffer *out = writer->out;
     Repeats *repeats = writer->repeats;
     size_t before = written_bytes(out), repeated_before = repeats->bytes;
-    /* A container is looked up before its parts are written, because one of them can take its place. */
+    /* Look up a container before writing its elements, because an element can evict it from ``repeats``. */
     int was_known = is_container(value) && *known_place(repeats, value, 1) == value;
     int written = is_container(value) ? write_container(writer, value, depth) : write_item(out, value);
     if (written <= 0 || written_bytes(out) - before < LONG_BYTES || Py_REFCNT(value) < 2) {
-        return written; /* an object without another reference cannot be a repetition */
+        return written; /* an object with a single reference cannot be a repeat */
     }
     int again = is_repeated(writer, value, written_bytes(out) - before);
     if (again < 0) {
@@ -150,7 +150,7 @@ write_part(const Writer *writer, PyObject *value, int depth)
     if (!again && !was_known) {
         return 1;
     }
-    repeats->bytes = repeated_before + written_bytes(out) - before; /* what is in it counts once */
+    repeats->bytes = repeated_before + written_bytes(out) - before; /* avoids counting nested repeats twice */
     return repeats->bytes <= KNOWN_BYTES_MAX + written_bytes(out) / 8;
 }
 
@@ -190,7 +190,7 @@ has_shared_mutable(PyObject *value, int is_shared)
     return has_shared_part(value, is_shared, 0);
 }
 
-/* Prefetch the first objects that a tuple or dict refers to. The container itself is in the cache already. */
+/* Prefetch the first objects that a tuple or dict refers to. The container itself is already in the CPU cache. */
 static inline void
 prefetch_parts(PyObject *value)
 {
@@ -235,7 +235,7 @@ pickle_of_lists(PyObject *const *lists, Py_ssize_t count)
         return NULL;
     }
     out.to += HEAD_BYTES;
-    out.takes_decimals = count == 3; /* keys, counts and values: a segment */
+    out.takes_decimals = count == 3; /* a (keys, counts, values) tuple is a shuffle segment */
     Repeats repeats = {{NULL}, 0};
     Visited visited = {NULL, 0, 0};
     int written = 1;

@@ -1,11 +1,11 @@
-/* Finds the ends of words and lines in UTF-8. */
+/* Finds word and line boundaries in UTF-8 text. */
 
 #ifndef MAP_REDUCE_WORDS_H
 #define MAP_REDUCE_WORDS_H
 
 #include "hashing.h"
 
-/* As str.isspace() has it, for ASCII. */
+/* Equivalent to str.isspace() for an ASCII character. */
 static inline int
 is_space(char letter)
 {
@@ -13,14 +13,14 @@ is_space(char letter)
     return (unsigned char)(code - '\t') <= '\r' - '\t' || (unsigned char)(code - 28) <= ' ' - 28;
 }
 
-/* Where the word ends: eight bytes at a time, as few words have more. */
+/* Return the end of the word at ``at``. The search tests eight bytes at a time, which covers most words in one step. */
 static inline const char *
 word_end(const char *at, const char *end)
 {
 #if PY_LITTLE_ENDIAN
     while (end - at >= 8) {
         const uint64_t each = 0x0101010101010101u, high = 0x80 * each;
-        uint64_t low = ~((read_8(at) | high) - '!' * each) & high; /* in each byte below '!' */
+        uint64_t low = ~((read_8(at) | high) - '!' * each) & high; /* flags bytes whose low 7 bits are below '!' */
         if (low) {
             at += trailing_zeros(low) / 8;
             if (is_space(*at)) {
@@ -39,7 +39,7 @@ word_end(const char *at, const char *end)
     return at;
 }
 
-/* Where a line ends, and in *next where the one after it begins. */
+/* Return the end of the line at ``at``, excluding its terminator, and set ``*next`` to the start of the next line. */
 static inline const char *
 line_end(const char *at, const char *end, const char **next)
 {
@@ -51,7 +51,7 @@ line_end(const char *at, const char *end, const char **next)
     return stop > at && stop[-1] == '\r' ? stop - 1 : stop;
 }
 
-/* The position of the first byte that is not ASCII. */
+/* Return a pointer to the first non-ASCII byte, or ``end`` if there is none. */
 static inline const char *
 first_other(const char *at, const char *end)
 {
