@@ -1,4 +1,4 @@
-"""Opens an engine from the user's address or object."""
+"""Connects to an engine, given its URL or a client object."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from map_reduce.session.embedded import embed_with
 from map_reduce.util.scratch import ScratchFolder
 
 VERSION_CHECK_S_MAX = 120.0
-"""An engine may have to start workers first."""
+"""Timeout for the version check. It is long because the engine may have to start workers."""
 
 FIRST_WORKER_S_MAX = 600.0
-"""An engine without workers may have to start machines first."""
+"""Timeout for an engine's first worker. The engine may have to start machines first."""
 
 FIRST_WORKER_QUIET_S = 10.0
 INSTALL_ADVICE = f"install map-reduce {VERSION} for Python {PYTHON} on the engine's workers"
@@ -36,18 +36,19 @@ _PACKAGES = {"dask": "distributed", "ray": "'ray[client]'", "spark": "pyspark"}
 
 
 def resolve_engine(target: Any) -> Engine:
-    """Return the engine at an address, or for an object of a cluster's library.
+    """Return the engine for a URL, or for a client object from a library such as Dask.
 
     Raises:
-        ConfigError: this kind of engine is unknown, or its package is not installed.
-        NoNodeError: no cluster answers.
+        ConfigError: the kind of engine is unknown, or its package is not installed.
+        NoNodeError: the cluster does not respond.
     """
     if isinstance(target, str):
         kind, _, address = target.partition("://")
         if kind == "sc" or address.startswith("sc://"):
             raise ConfigError(SPARK_CONNECT)
         if kind in DASK_SCHEMES or (kind == "ray" and address):
-            Address.parse(address)  # raises a clear error if it is no address
+            # Parse the address only to get a clear error if it is invalid.
+            Address.parse(address)
         if kind in DASK_SCHEMES:
             return _opener("dask")(f"{DASK_SCHEMES[kind]}://{address}")
         return _opener(kind)(address)
@@ -59,7 +60,8 @@ def resolve_engine(target: Any) -> Engine:
     if isinstance(target, Executor):
         return ExecutorEngine(target)
     family = type(target).__module__.partition(".")[0]
-    if hasattr(type(target), "scheduler_address"):  # a LocalCluster, or any other cluster of Dask
+    # This matches LocalCluster and every other Dask cluster class.
+    if hasattr(type(target), "scheduler_address"):
         return _opener("dask")(target)
     if family == "distributed" and hasattr(target, "submit"):
         from map_reduce.engines.on_dask import DaskEngine
@@ -105,12 +107,11 @@ def _opener(kind: str) -> Callable[[Any], Engine]:
 
 
 def open_engine(target: Any) -> tuple[Session, str]:
-    """Start a node in this process whose tasks run on an engine. Also returns a description of the
-    engine.
+    """Start an embedded node whose tasks run on an engine. Return its session and a description.
 
     Raises:
-        ConfigError, NoNodeError: see :func:`resolve_engine`; or the engine's workers run another
-            version of Python or map-reduce.
+        ConfigError, NoNodeError: see :func:`resolve_engine`. ConfigError is also raised if the
+            engine's workers run a different version of Python or map-reduce.
     """
     engine = resolve_engine(target)
     with ExitStack() as undo:
@@ -122,7 +123,8 @@ def open_engine(target: Any) -> tuple[Session, str]:
         scratch = ScratchFolder()
         undo.callback(scratch.close)
         pool = EnginePool(engine, hash_seed=cluster.hash_seed, scratch=scratch.folder("workers"))
-        undo.pop_all()  # from now on the pool and its node close them
+        # From here on, the pool and its node are responsible for closing the engine and the folder.
+        undo.pop_all()
     remote = RemoteWorkers(lambda: pool.size.slots, pool.sees, pool.follow_size, pool.has)
     workers = NodeWorkers(scratch, pool, remote)
     where = target if isinstance(target, str) else type(engine).__name__
@@ -135,7 +137,7 @@ def open_engine(target: Any) -> tuple[Session, str]:
 
 
 def _greet_worker(engine: Engine) -> host.WorkerVersions:
-    """Ask a worker for its versions. The call also makes an engine that adapts start a worker."""
+    """Query a worker's versions. The call also prompts an autoscaling engine to start a worker."""
     try:
         [greeting] = engine.submit([EngineCall(host.greet, b"")])
         if not wait([greeting], FIRST_WORKER_QUIET_S).done and not engine.slots:

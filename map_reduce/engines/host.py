@@ -1,10 +1,10 @@
-"""Runs attempts for an engine's worker, in separate worker processes beside it.
+"""Runs attempts on an engine's worker, in separate child processes.
 
-An engine's process has its own hash seed, heap, threads and signal handlers, and if user code
-crashes, it is lost with all its data. So attempts run as on a ring: in processes of their job, with
-a fixed seed. These can be timed, limited and killed, and their failure names the record that caused
-it. They start with the first attempt here, and end after ``IDLE_S`` without one, or with the
-engine's process.
+An engine's process has its own hash seed, heap, threads and signal handlers, and a crash in user
+code would destroy it along with all its data. Attempts therefore run as they do on a ring: in
+per-job processes with a fixed hash seed. These processes can be timed, limited and killed, and a
+crash can be traced to the record that caused it. They start with the first attempt, and exit after
+``IDLE_S`` without an attempt, or when the engine's process exits.
 
 The engine calls the public functions of this module (``EngineCall.function``).
 """
@@ -58,17 +58,21 @@ from map_reduce.workers.interface import Assignment, OutputData
 IDLE_S = 60.0
 
 HOLD_S = 0.05
-"""How long a call without work keeps its slot, so that others go to other workers."""
+"""Time for which a no-op call holds its slot, so that further calls go to other workers."""
 
 SLOTS_MAX = 1024
-"""The most that the settings of a node allow."""
+"""Maximum number of slots that a node's configuration allows."""
 
 EngineFuture = Future[tuple[Outcome, OutputData]]
 
 
 class HostedGap(msgspec.Struct, frozen=True, array_like=True):
-    """The place of a part of a stage: at an offset in the side input with a number, or in the
-    split, which follows the side inputs. ``checksums``: see ``stored_objects.py``."""
+    """The position in an input file at which a part of an earlier stage's output is inserted.
+
+    Attributes:
+        file: the index of a side input. The index after the last side input denotes the split.
+        checksums: the part's checksums; see ``stored_objects.py``.
+    """
 
     file: int
     offset: int
@@ -76,14 +80,16 @@ class HostedGap(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
-    """An attempt that is sent to an engine's worker.
+    """An attempt, as it is sent to an engine's worker.
 
-    The slices of its call, followed by ``passed``, are the bytes of the ``gaps``, of the
-    functions, of the side inputs, of the split, and of ``LocalInput.sources``, if there are any.
-    ``tried``: the sites that decline it (``worker_retries.py``). ``slots``: how many calls the
-    engine can run in one process. ``checksums``: of each source of a reduce task
-    (``stored_objects.py``). ``keeps_part``: whether its part of the stage's output stays in the
-    engine.
+    The call's slices, followed by ``passed``, contain the data of the ``gaps``, the functions, the
+    side inputs, the split and ``LocalInput.sources``, in that order and where present.
+
+    Attributes:
+        tried: the sites that must decline the attempt (``worker_retries.py``).
+        slots: the number of calls that the engine can run in one process.
+        checksums: the checksums of each source of a reduce task (``stored_objects.py``).
+        keeps_part: whether the attempt's part of the stage's output is stored in the engine.
     """
 
     order: StartAttempt
@@ -99,10 +105,16 @@ class HostedAttempt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HostedOutcome(msgspec.Struct, frozen=True, array_like=True):
-    """The outcome of an attempt, and what it has printed. ``result`` is the output of a reduce task
-    if it is too large for the outcome. ``site``: where it ran. ``bad_records``: the file with
-    those that it has left out. ``checksums``: of a map's output (``stored_objects.py``), or of a
-    part that stays in the engine, which has ``part_bytes``."""
+    """The outcome and printed output of an attempt that ran on an engine's worker.
+
+    Attributes:
+        result: the output of a reduce task, if it is too large to be included in the outcome.
+        site: the site on which the attempt ran.
+        bad_records: the contents of the file of skipped records.
+        checksums: the checksums of the map output or stage part that is stored in the engine
+            (``stored_objects.py``).
+        part_bytes: the size of that stage part.
+    """
 
     outcome: Outcome
     lines: tuple[WrittenLine, ...]
@@ -129,25 +141,25 @@ def _compute_site(pid: int) -> str:
 
 
 def site() -> str:
-    """A name that workers share if they have the same machine, user, folder and environment."""
+    """Return an identifier for this worker's machine, user, working directory and environment."""
     return _compute_site(os.getpid())
 
 
 class AttemptHost:
-    """This process's worker processes for attempts, by hash seed and number of slots."""
+    """Manages the worker pools that run attempts here, one per hash seed and slot count."""
 
     def __init__(self) -> None:
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Have no processes. A fork must call this, since those that it knows are its parent's."""
+        """Forget all worker processes. A forked child must call this, as they are its parent's."""
         self._changed = threading.Condition()
         self._workers: dict[tuple[int, int], NodeWorkers] = {}
         self._attempts: dict[EngineFuture, AttemptId] = {}
         self._idle_since_s = 0.0
 
     def run(self, hosted: HostedAttempt, local: LocalInput) -> tuple[HostedOutcome, bytes]:
-        """Run an attempt. Returns its outcome, and the output that stays in the engine.
+        """Run an attempt, and return its outcome and the output to store in the engine.
 
         Raises:
             CancelledError: the attempt was stopped.
@@ -167,7 +179,7 @@ class AttemptHost:
             )
             try:
                 outcome, produced = future.result()
-            except BaseException:  # stopped, here or by the engine
+            except BaseException:  # The attempt was cancelled by stop() or by the engine.
                 workers.pool.stop(*msgspec.structs.astuple(order.attempt))
                 raise
             output = _take(produced)
@@ -181,7 +193,7 @@ class AttemptHost:
         return replace(told, result=None if produced is None else output), b""
 
     def stop(self, attempt: AttemptId) -> None:
-        """End an attempt if it runs here."""
+        """Cancel an attempt if it is running on this host."""
         with self._changed:
             for future in [
                 other for other, running in self._attempts.items() if running == attempt
@@ -194,7 +206,7 @@ class AttemptHost:
         return Path(tempfile.mkdtemp(dir=scratch))
 
     def leave(self) -> None:
-        """End the processes, unless an attempt uses them."""
+        """Terminate the worker processes unless an attempt is still running."""
         with self._changed:
             if not self._attempts:
                 self._end()
@@ -213,7 +225,7 @@ class AttemptHost:
                 self._idle_since_s = time.monotonic()
 
     def _workers_for(self, hosted: HostedAttempt) -> NodeWorkers:
-        """Call with the lock held."""
+        """Return the worker pool for an attempt, starting it if needed. Call with the lock held."""
         key = hosted.hash_seed, hosted.slots
         if key not in self._workers:
             if not self._workers:
@@ -237,7 +249,7 @@ class AttemptHost:
         return self._workers[key]
 
     def _end_when_idle(self) -> None:
-        """End the processes when no attempt has used them for long."""
+        """Terminate the worker processes once they have been idle for ``IDLE_S``."""
         with self._changed:
             while self._workers:
                 left_s = self._idle_since_s + IDLE_S - time.monotonic()
@@ -247,7 +259,7 @@ class AttemptHost:
                     self._changed.wait(max(1.0, left_s))
 
     def _end(self) -> None:
-        """Call with the lock held."""
+        """Terminate all worker processes. Call with the lock held."""
         for workers in self._workers.values():
             workers.close()
         self._workers.clear()
@@ -255,7 +267,7 @@ class AttemptHost:
 
 
 def _slots_max() -> int:
-    """The limit that the user has set for this process, or 0."""
+    """Return the slot limit that the user set for this process with ``MR_SLOTS``, or 0."""
     return NodeConfig.from_environment().slots if os.environ.get("MR_SLOTS") else 0
 
 
@@ -267,7 +279,7 @@ def _keep_bad_records(files: dict[str, Path], name: str, path: Path) -> None:
 
 
 def _take(data: OutputData) -> bytes:
-    """Return the bytes of an output, and delete its file."""
+    """Return the contents of an output. If it is stored in a file, delete the file."""
     if not isinstance(data, Path):
         return data or b""
     content = data.read_bytes()
@@ -281,8 +293,10 @@ os.register_at_fork(after_in_child=HOST.begin_anew)
 
 
 def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Run the attempt of a HostedAttempt. Returns the HostedOutcome, and the output that stays
-    in the engine; or nothing if this site declines."""
+    """Run an encoded ``HostedAttempt``, and return the encoded ``HostedOutcome`` and the output.
+
+    The output is stored in the engine. Both results are empty if this site declines the attempt.
+    """
     hosted = msgpack_decoder(HostedAttempt).decode(argument)
     if hosted.tried and site() in hosted.tried:
         time.sleep(HOLD_S)
@@ -298,7 +312,7 @@ def attempt(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def _check_inputs(hosted: HostedAttempt, inputs: Sequence[bytes]) -> Failed | None:
-    """Return the attempt's failure if the engine has replaced lost input with other bytes."""
+    """Return a failure if the engine recomputed lost input and got different data, else None."""
     if not all(map(is_intact, inputs, (gap.checksums for gap in hosted.gaps))):
         return part_lost(hosted.order)
     changed = _changed_sources(hosted, inputs)
@@ -306,7 +320,7 @@ def _check_inputs(hosted: HostedAttempt, inputs: Sequence[bytes]) -> Failed | No
 
 
 def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Source]:
-    """The sources that the engine has computed again, with other bytes."""
+    """Return the map outputs that the engine has recomputed with different contents."""
     work = hosted.order.work
     if not isinstance(work, ReduceWork):
         return []
@@ -317,7 +331,7 @@ def _changed_sources(hosted: HostedAttempt, inputs: Sequence[bytes]) -> list[Sou
 
 
 def sources_lost(sources: Sequence[Source]) -> Failed:
-    """The outcome that makes the scheduler run the maps of these sources again."""
+    """Return the failure that makes the scheduler rerun the map tasks of these sources."""
     failure = Failure(ClusterError.__name__, "the engine lost the output of a map")
     return Failed(failure, retry=True, lost_sources=tuple(sources))
 
@@ -336,7 +350,8 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
     for number, path in enumerate(side_inputs if split is None else [*side_inputs, split]):
         _fill_gaps(path, next(rest), [(g.offset, part) for g, part in parts if g.file == number])
     sources = []
-    if isinstance(hosted.order.work, SampleWork):  # a file for each split
+    # Sampling needs a separate file for each split.
+    if isinstance(hosted.order.work, SampleWork):
         for number, data in enumerate(rest):
             path = folder / f"split-{number}"
             path.write_bytes(data)
@@ -353,7 +368,7 @@ def _write_inputs(hosted: HostedAttempt, inputs: Sequence[bytes], folder: Path) 
 
 
 def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> None:
-    """Write the data to a file, with each part at its offset in the data."""
+    """Write ``data`` to a file, inserting each part at its offset in ``data``."""
     view = memoryview(data)
     written = 0
     with open(path, "wb") as file:
@@ -364,29 +379,30 @@ def _fill_gaps(path: Path, data: bytes, parts: Sequence[tuple[int, bytes]]) -> N
 
 
 def stop(attempt: AttemptId) -> None:
-    """End an attempt if it runs in this process."""
+    """Cancel an attempt if it is running in this process."""
     HOST.stop(attempt)
 
 
 def keep(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Keep bytes in the engine."""
+    """Store the argument in the engine for later calls."""
     return b"", argument
 
 
 def greet(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return this process's versions, as an WorkerVersions."""
+    """Return this process's versions as an encoded ``WorkerVersions``."""
     return msgspec.msgpack.encode(WorkerVersions(VERSION, PYTHON, _slots_max())), b""
 
 
 def identify(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return this worker's site, and numbers that identify its slot, separated by spaces."""
+    """Return this worker's site, process id and thread id, separated by spaces."""
     time.sleep(HOLD_S)
     return f"{site()} {os.getpid()} {threading.get_ident()}".encode(), b""
 
 
 def check_files(argument: bytes, inputs: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """Return b"1" if these files are the same here as for the client, else b""."""
-    from map_reduce.server.shared_files import sees_file  # late: rarely needed
+    """Return ``b"1"`` if this worker sees the same files as the client, and ``b""`` otherwise."""
+    # Imported lazily because it is rarely needed.
+    from map_reduce.server.shared_files import sees_file
 
     stamps = msgpack_decoder(tuple[FileStamp, ...]).decode(argument)
     return b"1" if all(map(sees_file, stamps)) else b"", b""

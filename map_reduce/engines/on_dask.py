@@ -1,12 +1,13 @@
-"""Runs calls as tasks of Dask. Bytes that they keep are results in Dask.
+"""Runs engine calls as Dask tasks, and stores their output as Dask results.
 
-A call is two tasks, however much it reads. A result that it reads whole is a dependency. Parts of
-results it fetches itself, with one request to each worker that has some: as dependencies, they
-would need a task for each pair of a map and a reduce task.
+Each call takes two tasks, regardless of how much it reads. A result that the call reads in full is
+a dependency. The call fetches slices of other results itself, with one request per worker that
+holds any. As dependencies, the slices would need one task for each pair of a map task and a reduce
+task.
 
-Replicated bytes are no results, which Dask would compute again. They are data, like scattered data,
-with a key for each copy, since Dask deletes second copies of one key. A worker takes its copy in
-its event loop, so the copy does not wait for the tasks that run there.
+Replicated output is not stored as a task result, because Dask would recompute it. It is stored like
+scattered data, with a separate key for each copy, since Dask deletes extra replicas of a key. A
+worker fetches its copy in its event loop, so the copy does not wait for the worker's running tasks.
 """
 
 from __future__ import annotations
@@ -28,19 +29,25 @@ from map_reduce.engines import EngineCall, EngineFunction, Returned
 from map_reduce.errors import BlockMissingError, ClusterError, ConfigError, NoNodeError
 
 SCATTERED_BYTES_MIN = 1 << 20
-"""Larger arguments go directly to a worker, not through the scheduler."""
+"""Minimum size of an argument that is sent directly to a worker, bypassing the scheduler."""
 
 COPY_S_MAX = 600.0
 
 Results = tuple[bytes, bytes]
-Cut = tuple[tuple[str, ...], int, int]  # the keys of equal results, and a range of their bytes
+# The keys of identical copies of a result, and a byte range within that result.
+Cut = tuple[tuple[str, ...], int, int]
 _log = logging.getLogger(__name__)
 
 
 class DaskKept(NamedTuple):
-    """Dask's future of both results of a call, or those of their copies; and the size of the
-    second result. ``checksum``: of the first result, if copies will be made. It shows whether Dask
-    has run the call again."""
+    """A reference to a call's output that is stored in Dask.
+
+    Attributes:
+        futures: the Dask future of the call's (reply, output) pair, or the futures of its copies.
+        size_bytes: the size of the output.
+        checksum: the checksum of the reply, if the output will be replicated. It reveals whether
+            Dask has rerun the call.
+    """
 
     futures: tuple[Any, ...]
     size_bytes: int
@@ -53,10 +60,10 @@ class DaskKept(NamedTuple):
 
 
 class DaskEngine:
-    """The cluster of a ``distributed.Client`` (an ``Engine``).
+    """An ``Engine`` for the cluster of a ``distributed.Client``.
 
     Args:
-        client: the client; it stays open unless ``owned``.
+        client: the Dask client. It is closed with the engine only if ``owned`` is true.
     """
 
     def __init__(self, client: Any, *, owned: bool = False) -> None:
@@ -77,15 +84,15 @@ class DaskEngine:
 
     @classmethod
     def at(cls, where: Any) -> DaskEngine:
-        """Connect to the scheduler at a ``tcp://`` or ``tls://`` address, or of a cluster object.
+        """Connect to a Dask scheduler, given a ``tcp://`` or ``tls://`` URL or a cluster object.
 
         Raises:
-            NoNodeError: no scheduler answers there.
-            ConfigError: Dask's settings do not fit the address.
+            NoNodeError: the scheduler does not respond.
+            ConfigError: Dask's settings are incompatible with the URL.
         """
         try:
             return cls(distributed.Client(where, set_as_default=False), owned=True)
-        except OSError as error:  # includes TimeoutError
+        except OSError as error:  # This includes TimeoutError.
             raise NoNodeError(f"no Dask scheduler answers at {where}: {error}") from error
         except (TypeError, RuntimeError) as error:
             raise ConfigError(
@@ -101,12 +108,13 @@ class DaskEngine:
         needed = {}
         for kept, first, last in call.slices:
             ranges.append((kept.keys, first, last))
-            # A task that reads one result runs where that is, so no more than its part travels.
+            # A task with a single dependency runs on the worker that holds it, so at most the slice
+            # is transferred.
             if not kept.is_replicated and (
                 last - first == kept.size_bytes or len(call.slices) == 1
             ):
                 needed[kept.keys] = kept.futures[0]
-        # Dask would take keys in a task's arguments for dependencies.
+        # Pickle the keys, because Dask would treat keys in a task's arguments as dependencies.
         plan = pickle.dumps((ranges, [*needed]))
         argument = self._send(call.argument)
         try:
@@ -114,13 +122,14 @@ class DaskEngine:
                 _call, call.function, argument, plan, *needed.values(), pure=False
             )
             return DaskFuture(self._client, call, results)
-        except CancelledError as error:  # a dependency is lost, which must not fail other calls
+        except CancelledError as error:
+            # A dependency is lost. Fail only this call, not the others in the batch.
             failed: Future[Returned] = Future()
             failed.set_exception(error)
             return failed
 
     def _send(self, argument: bytes) -> Any:
-        """Return what stands for an argument in a task."""
+        """Scatter a large argument and return its future. Return other arguments unchanged."""
         if len(argument) >= SCATTERED_BYTES_MIN and self.slots:
             try:
                 return self._client.scatter(argument, hash=False)
@@ -129,7 +138,8 @@ class DaskEngine:
         return argument
 
     def replicate(self, kept: DaskKept) -> DaskKept:
-        """See ``Engine``. The second copy goes to another machine, if there is one."""
+        """Ensure that two workers have the data, preferably on different machines. See
+        ``Engine``."""
         holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
         copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
         if not copies:
@@ -144,7 +154,7 @@ class DaskEngine:
         return DaskKept((*copies.values(),), kept.size_bytes, True)
 
     def _copy(self, kept: DaskKept, worker: str) -> Any:
-        """Let a worker take a copy. Returns its future, without which Dask deletes it."""
+        """Copy data to a worker. Dask deletes the copy once the returned future is released."""
         future: Any = distributed.Future(f"map-reduce-part-{uuid.uuid4().hex}", self._client)
         whole = kept.keys, 0, kept.size_bytes
         self._client.run(
@@ -164,7 +174,7 @@ class DaskEngine:
 
 
 class DaskFuture(Future[Returned]):
-    """The future of a call. ``results`` is Dask's future of both results."""
+    """The future of a call on Dask. ``results`` is Dask's future of the (reply, output) pair."""
 
     def __init__(self, client: Any, call: EngineCall, results: Any) -> None:
         super().__init__()
@@ -189,7 +199,7 @@ class DaskFuture(Future[Returned]):
         self._reply = None
 
     def cancel(self) -> bool:
-        """Cancel the call. Dask itself would let a running task continue."""
+        """Cancel the call and stop its attempt, since Dask would let a running task continue."""
         cancelled = super().cancel()
         if cancelled:
             self._client.cancel([self._reply, self._results])
@@ -241,7 +251,7 @@ def _cut(cuts: Sequence[Cut], dask_worker: Any) -> list[bytes]:
 async def _take_copy(
     whole: Cut, checksum: int | None, key: str, client: str, dask_worker: Any
 ) -> None:
-    """Fetch bytes, and keep them for a client. ``Client.scatter`` makes the same two requests."""
+    """Fetch data and store it on this worker, using the same two requests as ``Client.scatter``."""
     if checksum is not None and zlib.crc32(dask_worker.data[whole[0][0]][0]) != checksum:
         raise BlockMissingError("Dask lost the output of a task and recomputed it")
     pieces = await _fetch(dask_worker, [whole])

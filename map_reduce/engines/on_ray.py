@@ -1,7 +1,8 @@
-"""Runs calls as tasks of Ray. Bytes that they keep are objects in its store.
+"""Runs engine calls as Ray tasks, and stores their output in Ray's object store.
 
-The store belongs to a node, so the nodes are the workers that can lose bytes. Ray does not compute
-an object again if its task allows no retries: replicated bytes are such objects on two nodes.
+Each Ray node has its own store, so the nodes are the workers that can lose data. Ray does not
+recompute an object whose task allows no retries. Replicated data consists of such objects on two
+nodes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ COPY_S_MAX = 600.0
 
 
 class RayCopy(NamedTuple):
-    """Kept bytes in the store of a node."""
+    """A copy of a call's output in one Ray node's object store."""
 
     node: str
     reference: Any
@@ -31,10 +32,10 @@ RayKept = tuple[RayCopy, ...]
 
 
 class RayEngine:
-    """The cluster that this process is connected to (an ``Engine``).
+    """An ``Engine`` for the Ray cluster that this process is connected to.
 
     Args:
-        owned: whether to disconnect at the end.
+        owned: whether to disconnect when the engine is closed.
     """
 
     slots_per_process = 1
@@ -44,7 +45,7 @@ class RayEngine:
         self._call = ray.remote(num_returns=2)(_call)
         self._call_once = ray.remote(num_returns=2, max_retries=0)(_call)
         self._cut = ray.remote(_cut)
-        # Without a CPU, a copy does not wait for the calls that run on its node.
+        # A copy task requests no CPU, so that it does not wait for the calls on its node.
         self._copy = ray.remote(num_returns=2, max_retries=0, num_cpus=0)(_copy)
 
     @property
@@ -57,11 +58,13 @@ class RayEngine:
 
     @classmethod
     def at(cls, address: str) -> RayEngine:
-        """Connect to a cluster's client server at ``HOST:PORT``. "": the cluster that this process
-        is connected to, or that Ray finds or starts itself.
+        """Connect to a Ray cluster's client server at ``HOST:PORT``.
+
+        An empty address selects the cluster that this process is already connected to, or else one
+        that Ray discovers or starts.
 
         Raises:
-            NoNodeError: no cluster answers there.
+            NoNodeError: the cluster does not respond.
         """
         if ray.is_initialized() and not address:
             return cls()
@@ -70,7 +73,7 @@ class RayEngine:
                 ray.init(f"ray://{address}", log_to_driver=False)
             else:
                 ray.init(log_to_driver=False)
-        except Exception as error:  # of many kinds
+        except Exception as error:  # Ray raises many different exception types.
             where = f" at {address}" if address else ""
             raise NoNodeError(
                 f"no Ray cluster answers{where}: {type(error).__name__}: {error}"
@@ -87,7 +90,7 @@ class RayEngine:
         return futures
 
     def _pieces(self, calls: Sequence[EngineCall]) -> list[list[Any]]:
-        """Cut the data that each call reads, where it is: once for all calls that read it."""
+        """Slice the calls' inputs remotely, with one Ray task per stored object for all readers."""
         wanted: dict[RayKept, list[tuple[int, int, int, int]]] = {}
         for number, call in enumerate(calls):
             for place, (kept, first, last) in enumerate(call.slices):
@@ -103,7 +106,7 @@ class RayEngine:
         return pieces
 
     def replicate(self, kept: RayKept) -> RayKept:
-        """See ``Engine``."""
+        """Ensure that two live Ray nodes have a copy of the data, if possible. See ``Engine``."""
         cpus = _list_nodes()
         copies = tuple(copy for copy in kept if copy.node in cpus)
         if not copies:
@@ -123,7 +126,7 @@ class RayEngine:
 
 
 class RayFuture(Future[Returned]):
-    """The future of a call. ``reply`` and ``kept`` are Ray's references."""
+    """The future of a call on Ray. ``reply`` and ``kept`` are Ray object references."""
 
     def __init__(self, reply: Any, kept: Any) -> None:
         super().__init__()
@@ -151,12 +154,12 @@ class RayFuture(Future[Returned]):
 
 
 def _as_list(references: Any) -> list[Any]:
-    """Always return a list. Ray returns a single result without one."""
+    """Wrap a single object reference in a list, since Ray returns a lone result unwrapped."""
     return references if isinstance(references, list) else [references]
 
 
 def _list_nodes() -> dict[str, float]:
-    """The living nodes, with their numbers of CPUs."""
+    """Return the number of CPUs of each live Ray node, keyed by node id."""
     return {n["NodeID"]: n["Resources"].get("CPU", 0) for n in ray.nodes() if n["Alive"]}
 
 

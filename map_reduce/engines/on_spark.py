@@ -1,16 +1,16 @@
-"""Runs groups of calls as Spark jobs. Bytes that they keep are cached by Spark.
+"""Runs batches of engine calls as Spark jobs, and stores their output in cached RDDs.
 
     calls ──▶ function ──▶ (number, error, reply, kept)  cached in memory and on disk
                                              │
-    calls with slices:   cut ◀───────────────┘
+    calls with slices: slice ◀───────────────┘
                           └─▶ partitionBy(number of the call) ──▶ function ──▶ as above
 
-So data between tasks goes through Spark's own shuffle, and only ``reply`` is sent to this process.
-An argument that is too large for a task goes through the shuffle too, in parts. A reply that is too
-large for its share of a job's results is fetched in parts, each by a job of its own.
+Data therefore moves between tasks through Spark's own shuffle, and only ``reply`` is sent to this
+process. An argument that is too large for a task also goes through the shuffle, in chunks. A reply
+that exceeds its quota of a job's result size is fetched in chunks, with one Spark job per chunk.
 
-Bytes that are to be replicated are cached on two executors, as a local checkpoint, which Spark does
-not compute again.
+Output that must be replicated is cached on two executors as a local checkpoint, which Spark does
+not recompute.
 """
 
 from __future__ import annotations
@@ -34,10 +34,13 @@ from map_reduce.engines import SPARK_CONNECT, EngineCall, EngineFunction, Return
 from map_reduce.errors import ClusterError, ConfigError, NoNodeError
 
 PER_SLOT = 8
-"""Calls sent at a time. Few Spark jobs are best, as each reads all data that it cuts."""
+"""Number of calls to submit per slot.
+
+Fewer, larger Spark jobs are faster, because each job reads all of the data that it takes slices of.
+"""
 
 RESULT_BYTES_MAX = 128 << 20
-"""The most that one Spark job returns, since it passes through the heap of Spark's driver."""
+"""Maximum result size of one Spark job. Results pass through the heap of Spark's driver."""
 
 ON_THIS_MACHINE = {
     "spark.driver.host": "127.0.0.1",
@@ -45,18 +48,18 @@ ON_THIS_MACHINE = {
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
 }
-"""If Spark runs only in this process, other machines must not be able to reach it."""
+"""Spark settings that make a local-mode session unreachable from other machines."""
 
 SparkCall = tuple[EngineFunction, bytes]
-SparkReply = bytes | tuple[int, int]  # itself, or its size and checksum
-Row = tuple[int, str, bytes, bytes]  # number of the call, error, reply, kept
+SparkReply = bytes | tuple[int, int]  # the reply, or (size, checksum) if it is too large
+Row = tuple[int, str, bytes, bytes]  # (call index, error message, reply, stored output)
 
 
 class SparkEngine:
-    """The application of a ``SparkContext`` (an ``Engine``).
+    """An ``Engine`` for the application of a ``SparkContext``.
 
     Args:
-        context: the context; it stays open unless ``owned``.
+        context: the Spark context. It is stopped with the engine only if ``owned`` is true.
     """
 
     slots_per_process = 1
@@ -66,22 +69,25 @@ class SparkEngine:
         self._owned = owned
         self._closed = False
         self._batches = itertools.count()
-        # Both leave room for what Spark adds.
+        # Both limits stay well below Spark's own, to allow for its overhead.
         settings = context.getConf()
         self.argument_bytes_max = int(settings.get("spark.rpc.message.maxSize", "128")) << 18
         as_bytes = context._jvm.org.apache.spark.network.util.JavaUtils.byteStringAsBytes
-        allowed = as_bytes(settings.get("spark.driver.maxResultSize", "1g"))  # 0: any size
+        allowed = as_bytes(settings.get("spark.driver.maxResultSize", "1g"))  # 0 means unlimited
         self.result_bytes_max: int = min(allowed // 2 or RESULT_BYTES_MAX, RESULT_BYTES_MAX)
 
     @property
     def slots(self) -> int:
-        """How many tasks the executors can run. ``defaultParallelism`` is only a guess at it: at
-        least 2, or whatever the user has set."""
+        """Number of tasks that the executors can run concurrently.
+
+        ``defaultParallelism`` is only a fallback, because it is at least 2, or whatever the user
+        has configured.
+        """
         try:
             scala = self.context._jsc.sc()
             profile = scala.resourceProfileManager().defaultResourceProfile()
             return int(scala.maxNumConcurrentTasks(profile))
-        except Py4JError:  # some vendors hide these methods
+        except Py4JError:  # Some Spark distributions hide these methods.
             return int(self.context.defaultParallelism)
 
     @property
@@ -90,7 +96,7 @@ class SparkEngine:
         try:
             executors = self.context._jsc.sc().statusTracker().getExecutorInfos()
             return frozenset(f"{each.host()}:{each.port()}" for each in executors)
-        except Py4JError:  # some vendors hide these methods
+        except Py4JError:  # Some Spark distributions hide these methods.
             return frozenset()
 
     @property
@@ -99,20 +105,23 @@ class SparkEngine:
 
     @classmethod
     def at(cls, address: str) -> SparkEngine:
-        """Connect to a Spark master at ``HOST:PORT``, or to any other master that ``spark-submit``
-        accepts, such as ``local[4]`` or ``yarn``. "": the open session, or the one that Spark's own
-        settings describe.
+        """Connect to a Spark master, given as ``HOST:PORT`` or in any form ``spark-submit``
+        accepts.
+
+        Examples are ``local[4]`` and ``yarn``. An empty address selects the active session, or else
+        the one that Spark's own settings describe.
 
         Raises:
-            NoNodeError: Spark does not start, or no master answers there.
-            ConfigError: the environment asks for Spark Connect.
+            NoNodeError: Spark fails to start, or the master does not respond.
+            ConfigError: the environment is configured for Spark Connect.
         """
         if "SPARK_REMOTE" in os.environ or "SPARK_CONNECT_MODE_ENABLED" in os.environ:
             raise ConfigError(SPARK_CONNECT)
         is_open = SparkContext._active_spark_context is not None
         builder = SparkSession.builder.appName("map-reduce")
         if address.startswith("local"):
-            os.environ.setdefault("SPARK_LOCAL_IP", "127.0.0.1")  # read when Java starts
+            # The JVM reads this variable at startup.
+            os.environ.setdefault("SPARK_LOCAL_IP", "127.0.0.1")
             for name, value in ON_THIS_MACHINE.items():
                 builder = builder.config(name, value)
         if address:
@@ -121,9 +130,10 @@ class SparkEngine:
         try:
             context = builder.getOrCreate().sparkContext
             if address.startswith("local") and "PYSPARK_PYTHON" not in os.environ:
-                context.pythonExec = sys.executable  # otherwise it uses the first on the PATH
+                # By default, Spark would use the first Python on the PATH.
+                context.pythonExec = sys.executable
             return cls(context, owned=not is_open)
-        except Exception as error:  # of Java, or of Python if there is no Java
+        except Exception as error:  # This is a Java error, or a Python error if Java is missing.
             raise NoNodeError(
                 f"Spark could not be started: {type(error).__name__}: {error}"
             ) from error
@@ -142,11 +152,11 @@ class SparkEngine:
         return futures
 
     def replicate(self, kept: SparkKept) -> SparkKept:
-        """See ``Engine``. Spark has made the copy with the call, and cannot be asked for more."""
+        """Return ``kept`` unchanged: Spark replicated it during the call and cannot add copies."""
         return kept
 
     def forget(self, rows: Any) -> None:
-        """Drop rows that are no longer needed."""
+        """Unpersist an RDD that is no longer needed."""
         if not self._closed:
             rows.unpersist()
 
@@ -157,7 +167,7 @@ class SparkEngine:
 
 
 class CachedRows:
-    """The results of a batch's calls, kept as long as there is a reference to them."""
+    """The cached RDD with a batch's results. It is unpersisted when this object is collected."""
 
     def __init__(self, engine: SparkEngine, rows: Any) -> None:
         self.rows = rows
@@ -165,14 +175,14 @@ class CachedRows:
 
 
 class SparkKept(NamedTuple):
-    """The bytes that one call has kept."""
+    """A reference to one call's output in a cached RDD."""
 
     cached: CachedRows
     number: int
 
 
 class SparkCut(NamedTuple):
-    """Bytes that a call reads, by the number of the call that has kept them."""
+    """A byte range of stored output that becomes input number ``place`` of call ``reader``."""
 
     reader: int
     place: int
@@ -181,7 +191,7 @@ class SparkCut(NamedTuple):
 
 
 class SparkBatch:
-    """Calls that form one Spark job."""
+    """A batch of engine calls that run as one Spark job."""
 
     def __init__(self, engine: SparkEngine, name: str, calls: Sequence[EngineCall]) -> None:
         self.name = name
@@ -191,7 +201,7 @@ class SparkBatch:
         self.futures = [SparkFuture(self) for _ in calls]
 
     def run(self) -> None:
-        """Run the batch in Spark, in its own thread."""
+        """Run the batch in Spark and resolve its futures. Each batch has its own thread."""
         context = self._engine.context
         try:
             context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
@@ -218,7 +228,7 @@ class SparkBatch:
         return rows
 
     def _fetch(self, rows: Any, number: int, reply: SparkReply) -> bytes:
-        """Return the whole reply of a call, whose row is the partition with its number."""
+        """Return a call's complete reply, fetching it in chunks from its partition if necessary."""
         if isinstance(reply, bytes):
             return reply
         (size_bytes, checksum), step = reply, self._engine.result_bytes_max
@@ -263,14 +273,14 @@ class SparkBatch:
 
 
 class SparkFuture(Future[Returned]):
-    """The future of one call of a batch."""
+    """The future of one call in a Spark batch."""
 
     def __init__(self, batch: SparkBatch) -> None:
         super().__init__()
         self._batch = batch
 
     def end(self, outcome: Returned | BaseException) -> None:
-        """Set the call's result or error, unless it has one."""
+        """Set the future's result or exception, unless it is already done."""
         if self.done() or not self.set_running_or_notify_cancel():
             return
         if isinstance(outcome, BaseException):
@@ -279,7 +289,7 @@ class SparkFuture(Future[Returned]):
             self.set_result(outcome)
 
     def cancel(self) -> bool:
-        """Cancel the call. The Spark job ends when all calls of its batch are cancelled."""
+        """Cancel the call. The Spark job is cancelled once no call of its batch is pending."""
         cancelled = super().cancel()
         if cancelled:
             self._batch.cancel()
@@ -290,7 +300,7 @@ def _call(call: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
     number, (function, argument) = call
     try:
         reply, kept = function(argument, data)
-    except Exception as error:  # noqa: BLE001  otherwise Spark would repeat the other calls too
+    except Exception as error:  # noqa: BLE001  otherwise Spark would retry the other calls too
         return number, f"{type(error).__name__}: {error}", b"", b""
     return number, "", reply, kept
 
@@ -305,19 +315,22 @@ def _part_of_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
 
 
 def _cut(wanted: dict[int, list[SparkCut]], row: Row) -> Iterator[tuple[int, tuple[int, bytes]]]:
-    """Cut kept bytes into the pieces that later calls read."""
+    """Yield the slices of a row's stored output that later calls read, keyed by reader."""
     for reader, place, first, last in wanted.get(row[0], ()):
         yield reader, (place, row[3][first:last])
 
 
 def _as_piece(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
-    """The call itself, which comes before its input."""
+    """Wrap a call as a shuffle record at position -1, which precedes the call's input."""
     return call[0], (-1, call[1])
 
 
 def _call_with_pieces(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[Row]:
-    """Run calls with their pieces. These are numbered, since Spark keeps no order: the call
-    is -1, the further parts of its argument count down from there, and its input up from 0."""
+    """Reassemble calls from their shuffled chunks, and run them.
+
+    Spark does not preserve order, so each chunk has a position. The call itself is at -1, the
+    remaining chunks of its argument count down from there, and its inputs count up from 0.
+    """
     calls: dict[int, dict[int, Any]] = {}
     for number, (place, piece) in sent:
         calls.setdefault(number, {})[place] = piece

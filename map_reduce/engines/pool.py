@@ -1,17 +1,18 @@
-"""Runs the attempts of a script's own node on the workers of Dask, Ray or Spark.
+"""Runs an embedded node's attempts on Dask, Ray or Spark workers.
 
     submit ──▶ batch ──▶ Engine.submit ──▶ host.attempt on some worker
                              │
     ended(outcome) ◀─ reply ─┴─ kept: the output of a map, or a part of a stage's output
 
-One thread talks to the engine and to the node. Requests of other threads are events for it.
-Attempts that come shortly after one another are sent to the engine together, since some engines
-work best with few large requests (Spark).
+A single thread communicates with the engine and the node. Other threads post their requests to it
+as events. Attempts that are submitted in quick succession are sent as one batch, because some
+engines, such as Spark, work best with a few large requests.
 
-Input of reduce tasks and of later stages, and data that several tasks read (large functions,
-datasets), stays in the engine until no stage needs it. If the engine fails a call, the attempt is
-sent again when it is known which of its inputs are lost: uploads are repeated, the scheduler is
-told of lost map outputs, and parts of stages are copied again (``stage_parts.py``).
+The input of reduce tasks and later stages, and data that several tasks read (large functions and
+datasets), stays in the engine until no stage needs it. If a call fails in the engine, the pool
+first determines which of its inputs are lost, and then resubmits the attempt. Lost uploads are
+repeated, lost map outputs are reported to the scheduler, and stage parts are replicated again
+(``stage_parts.py``).
 """
 
 from __future__ import annotations
@@ -63,12 +64,13 @@ from map_reduce.messages.local_files import BAD_RECORDS_FILE
 from map_reduce.workers.interface import Assignment, entry_path, matches
 
 BATCH_PAUSE_S = 0.003
+"""Time without a new event after which a batch of attempts is sent to the engine."""
 
 BATCH_S_MAX = 0.03
-"""Attempts are sent to the engine if none has followed for this time, or after the longer one."""
+"""Maximum time to collect a batch of attempts before it is sent to the engine."""
 
 RESENDS_MAX = 3
-"""How often the engine can fail the call of an attempt before the attempt fails."""
+"""Maximum number of times that an attempt is resubmitted after its call fails in the engine."""
 
 JOIN_WAIT_S = 10.0
 CHECK_FILES_S_MAX = 60.0
@@ -76,7 +78,7 @@ _log = logging.getLogger(__name__)
 
 
 class UploadNeeded(Exception):
-    """Raised if shared input must be uploaded to the engine before an attempt can begin."""
+    """Raised if shared input must be uploaded to the engine before an attempt can start."""
 
     def __init__(self, name: str, path: Path) -> None:
         super().__init__(name)
@@ -85,7 +87,7 @@ class UploadNeeded(Exception):
 
 
 class EnginePool:
-    """Runs attempts on an engine (a ``WorkerPool``); map outputs and parts of stages stay there.
+    """A ``WorkerPool`` that runs attempts on an engine, and stores intermediate output there.
 
     Args:
         engine: the engine, which is closed with the pool.
@@ -102,22 +104,23 @@ class EnginePool:
         self._hash_seed = hash_seed
         self._scratch = scratch
         self._numbers = itertools.count()
-        self._lock = threading.Lock()  # guards the next two
-        self._tasks: dict[Assignment, Future[Returned] | None] = {}  # not ended
+        # The lock protects _tasks and _closed.
+        self._lock = threading.Lock()
+        # The unfinished attempts. The future is None until the attempt is sent to the engine.
+        self._tasks: dict[Assignment, Future[Returned] | None] = {}
         self._closed = False
         self._events: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        # Only the thread changes the rest.
+        # Only the pool's own thread modifies the attributes below.
         self._batch: list[Assignment] = []
         self._kept: dict[str, KeptBytes] = {}
-        self._resends: dict[str, Counter[int]] = {}  # by job, and number of the attempt
-        self._awaiting_upload: dict[
-            str, list[Assignment]
-        ] = {}  # tasks that wait for bytes under way
+        self._resends: dict[str, Counter[int]] = {}  # job -> attempt number -> resubmissions
+        # The attempts that are waiting for each upload in progress.
+        self._awaiting_upload: dict[str, list[Assignment]] = {}
         self._thread = threading.Thread(target=self._run, name="map-reduce-engine", daemon=True)
         self._thread.start()
 
     def follow_size(self, resized: Callable[[int], None]) -> None:
-        """Call ``resized`` with ``slots`` now, and whenever the engine has grown or shrunk."""
+        """Call ``resized`` with the number of slots, now and whenever the engine's size changes."""
 
         def changed() -> None:
             self.slots = self.size.at_once
@@ -129,8 +132,9 @@ class EnginePool:
         self.size.follow(changed)
 
     def submit(self, task: Assignment) -> None:
-        """Queue an attempt; see :class:`map_reduce.workers.interface.WorkerPool`. Returned records
-        and printed lines arrive only with its end.
+        """Queue an attempt; see :class:`map_reduce.workers.interface.WorkerPool`.
+
+        Requeued records and printed lines are reported only when the attempt finishes.
         """
         with self._lock:
             if self._closed:
@@ -140,11 +144,10 @@ class EnginePool:
         self._events.put(partial(self._batch.append, task))
 
     def expect(self, tasks: int | None = None) -> None:
-        """Does nothing: the engine already has its workers."""
+        """Do nothing, because the engine manages its own workers."""
 
     def stop(self, job_id: str, *further: str | int) -> None:
-        """Cancel matching attempts. If only the job is given, it is over, and the engine forgets
-        its data."""
+        """Cancel the matching attempts. If only a job id is given, also release the job's data."""
         with self._lock:
             stopped = {
                 task: future
@@ -160,19 +163,19 @@ class EnginePool:
             self._events.put(partial(self._forget, names.of_job(job_id)))
 
     def withdraw(self, attempt: AttemptId) -> bool:
-        """Return False: the engine can begin an attempt at any time."""
+        """Return False, because the engine may start a queued attempt at any time."""
         return False
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
-        """Let the engine forget the outputs and side inputs whose names begin like this."""
+        """Release the outputs and side inputs whose names start with one of the prefixes."""
         self._events.put(partial(self._forget, *prefixes))
 
     def has(self, name: str) -> bool:
-        """Whether the block with this name is a part of a stage that this pool keeps."""
+        """Return whether this pool stores a stage part under the given block name."""
         return isinstance(self._kept.get(name), StagePart)
 
     def running(self) -> tuple[Running, ...]:
-        """All attempts that have not ended: only the engine knows which of them run."""
+        """Return all unfinished attempts, since only the engine knows which have started."""
         with self._lock:
             return tuple(Running(t.order.attempt, 0, 0) for t in self._tasks if not t.is_check)
 
@@ -199,15 +202,19 @@ class EnginePool:
         self._events.put(None)
         self._thread.join(JOIN_WAIT_S)
         self._copier.close()
-        self._kept.clear()  # so that another party's cluster forgets the data too
+        # Release the data, because a cluster that the user owns keeps running.
+        self._kept.clear()
         self._engine.close()
-        host.HOST.leave()  # if the engine ran its calls in this process
+        # Some engines run their calls in this process.
+        host.HOST.leave()
         if self._thread.is_alive():
             raise RuntimeError("the engine does not answer")
 
     def sees(self, files: Sequence[FileStamp]) -> bool:
-        """Whether the engine's workers see the same files. Asks as many workers as can answer at
-        once. False if they do not answer."""
+        """Return whether the engine's workers see the same files as this process.
+
+        Submits one check per slot, up to a limit. Returns False if the workers do not respond.
+        """
         call = EngineCall(host.check_files, msgspec.msgpack.encode(tuple(files)))
         try:
             checks = self._engine.submit([call] * min(max(1, self.size.slots), 16))
@@ -232,7 +239,9 @@ class EnginePool:
                 event()
             except Exception:  # noqa: BLE001  the thread must continue
                 _log.exception("an event of an engine could not be processed")
-            del event  # it would keep the bytes of its call in the engine until the next one
+            # Otherwise the event would keep its call's data alive in the engine until the next
+            # event.
+            del event
             if self._batch and time.monotonic() - since_s > BATCH_S_MAX:
                 self._send_batch()
 
@@ -270,7 +279,7 @@ class EnginePool:
     def _follow(
         self, task: Assignment, call: EngineCall, future: Future[Returned], is_search: bool = False
     ) -> None:
-        """Report the task when the future of its call, or of a search on other sites, is done."""
+        """Process a task's outcome once its call, or its retry on other sites, has finished."""
         with self._lock:
             wanted = task in self._tasks
             if wanted:
@@ -283,11 +292,11 @@ class EnginePool:
     def _note_end(
         self, task: Assignment, call: EngineCall, is_search: bool, future: Future[Returned]
     ) -> None:
-        """Called by a thread of the engine."""
+        """Queue a finished call for the pool's thread. Runs in one of the engine's threads."""
         self._events.put(partial(self._ended, task, call, is_search, future))
 
     def _build_call(self, task: Assignment) -> EngineCall:
-        """Build the call for a task. Raises UploadNeeded."""
+        """Build the engine call for a task. Raise UploadNeeded if shared input is missing."""
         order = task.order
         local = task.local
         work = task.order.work
@@ -321,7 +330,8 @@ class EnginePool:
         elif local.sources:
             passed = tuple(s.path.read_bytes() if s.path.name else b"" for s in local.sources)
         if order.skipping is not None:
-            # A probe would not visit every site, as the search after a failure does.
+            # The scheduler's probe attempt would not reach every site, whereas the SiteSearch after
+            # a failure does.
             skipping = replace(order.skipping, has_other_nodes=True, keeps_output=False)
             order = replace(order, skipping=skipping)
         hosted = host.HostedAttempt(
@@ -342,13 +352,13 @@ class EnginePool:
         return EngineCall(host.attempt, argument, tuple(slices), stop, is_replicated)
 
     def _uploaded_slice(self, name: str, path: Path) -> Slice:
-        """Return the slice of uploaded data that several attempts read. Raises UploadNeeded."""
+        """Return a slice of uploaded shared data. Raise UploadNeeded if it is not uploaded yet."""
         if name not in self._kept:
             raise UploadNeeded(name, path)
         return self._kept[name].slice()
 
     def _upload(self, needed: UploadNeeded, task: Assignment) -> None:
-        """Upload shared input, and let the task wait until the engine has it."""
+        """Upload shared input, and hold the task back until the upload has finished."""
         waiting = self._awaiting_upload.setdefault(needed.name, [])
         waiting.append(task)
         if len(waiting) > 1:
@@ -378,14 +388,16 @@ class EnginePool:
             self._resend(task, (), error)
 
     def _resend(self, task: Assignment, slices: Sequence[Slice], error: BaseException) -> None:
-        """Send an attempt again whose call has failed, after a probe of the bytes that it reads."""
-        error.__traceback__ = None  # its frames would keep the bytes of the call in the engine
+        """Resubmit an attempt whose call failed, after checking which of its inputs still exist."""
+        # The traceback's frames would keep the call's data alive in the engine.
+        error.__traceback__ = None
         if task.stopped:
             return
         resends = self._resends.setdefault(names.of_job(task.order.attempt.job_id), Counter())
         resends[task.number] += 1
         if resends[task.number] > RESENDS_MAX:
-            if task.local.gaps:  # not every engine can say that a part is lost
+            # Assume that a stage part is lost, since not every engine can report that explicitly.
+            if task.local.gaps:
                 self._report(task, part_lost(task.order), None)
             else:
                 self._failed(task, error)
@@ -410,7 +422,7 @@ class EnginePool:
             self._await_probes(task, [*doubted.items(), *parts])
 
     def _repair_parts(self) -> None:
-        """Make the missing copies of all parts."""
+        """Replicate all stored stage parts again, to replace any lost copies."""
         for each in self._kept.values():
             if isinstance(each, StagePart):
                 self._copier.secure(each)
@@ -474,7 +486,7 @@ class EnginePool:
     def _secured(
         self, task: Assignment, hosted: host.HostedOutcome, name: str, future: Future[None]
     ) -> None:
-        """Report an attempt whose part has its second copy, or send it again."""
+        """Report an attempt once its output is replicated, or resubmit it if replication failed."""
         try:
             future.result()
         except (Exception, CancelledError) as error:  # noqa: BLE001  an engine can raise anything
@@ -485,7 +497,7 @@ class EnginePool:
             self._deliver(task, replace(hosted, outcome=with_part_named(hosted.outcome, name)))
 
     def _deliver(self, task: Assignment, hosted: host.HostedOutcome) -> None:
-        """Hand the node all that an attempt has sent."""
+        """Pass an attempt's output, skipped records, printed lines and outcome to the node."""
         output = None
         if hosted.result is not None:
             output = task.delivery(self._scratch)
@@ -521,4 +533,5 @@ class EnginePool:
 
 def _cancel(task: Assignment, future: Future[Returned]) -> None:
     future.cancel()
-    host.stop(task.order.attempt)  # if the engine runs its calls in this process
+    # Some engines run their calls in this process.
+    host.stop(task.order.attempt)

@@ -1,4 +1,4 @@
-"""Follows the size of an engine, whose workers can come and go at any time."""
+"""Tracks the capacity of an engine, whose workers can join and leave at any time."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _log = logging.getLogger(__name__)
 
 
 class EngineSize:
-    """The size of an engine as last seen. Reading it never waits for the engine.
+    """The most recently measured capacity of an engine. Reading it never blocks.
 
     Attributes:
-        slots: how many calls run at the same time.
-        at_once: how many attempts the engine should get. At least 1, since an engine that adapts
-            starts workers only for calls that wait.
-        slots_per_process: how many calls one of its processes can run.
-        workers: their names, if the engine tells them.
+        slots: the number of calls that the engine can run concurrently.
+        at_once: the number of attempts to keep submitted. It is at least 1, because an autoscaling
+            engine starts workers only if calls are pending.
+        slots_per_process: the number of calls that one of the engine's processes can run.
+        workers: the names of the workers, if the engine reports them.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -29,7 +29,8 @@ class EngineSize:
         self.slots, self.at_once, self.slots_per_process, self.workers = self._measure()
 
     def follow(self, changed: Callable[[], None]) -> None:
-        """Keep the size up to date in a thread, which calls ``changed`` after each change."""
+        """Start a thread that polls the engine's capacity and calls ``changed`` after each
+        change."""
         threading.Thread(
             target=self._run, args=(changed,), name="map-reduce-engine-size", daemon=True
         ).start()

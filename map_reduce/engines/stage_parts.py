@@ -1,11 +1,11 @@
-"""Keeps the output of a pipeline's stages in the engine, with a second copy.
+"""Stores and replicates the output of a pipeline's stages in the engine.
 
-    an attempt ends ──▶ Engine.replicate ──▶ two workers have its part ──▶ the attempt counts
+    attempt finishes ──▶ Engine.replicate ──▶ two workers have its part ──▶ attempt is accepted
 
-A lost part cannot be made again alone. Its input can be deleted already, its functions can use
-random numbers, and later tasks can have read some of it. So each part gets a second copy if there
-is a second worker, and again whenever workers have come or gone. If an attempt needs a part that
-has no copy left, the job restarts (``scheduling/jobs/stages.py``).
+A lost part cannot be recomputed on its own: its input may already be deleted, its functions may use
+random numbers, and later tasks may already have read some of it. Each part is therefore copied to a
+second worker if there is one, and again whenever workers join or leave. If an attempt needs a part
+with no remaining copy, the job restarts (``scheduling/jobs/stages.py``).
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from map_reduce.messages import (
 COPIES_AT_ONCE = 32
 
 REPLICATIONS_MAX = 3
-"""How often a copy is tried. The worker that should get it can die too."""
+"""Maximum number of tries to replicate a part. The destination worker can die too."""
 
 _log = logging.getLogger(__name__)
 
 
 class StagePart(KeptBytes):
-    """A part of a stage's output."""
+    """One attempt's part of a stage's output, stored in the engine."""
 
     def __init__(self, kept: Any, size_bytes: int, checksums: Sequence[int]) -> None:
         super().__init__(kept, [size_bytes], checksums)
@@ -49,10 +49,10 @@ class StagePart(KeptBytes):
 
 
 class PartCopier:
-    """Gives the parts of stages their second copies. It waits for them in threads of its own.
+    """Replicates the parts of stage outputs, using background threads to wait for the engine.
 
     Attributes:
-        is_able: whether the engine can make copies.
+        is_able: whether the engine supports replication.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -61,8 +61,10 @@ class PartCopier:
         self._threads = ThreadPoolExecutor(COPIES_AT_ONCE, "map-reduce-engine-copy")
 
     def secure(self, part: StagePart) -> Future[None]:
-        """Let the engine copy a part. Returns its new ``probe``, which gets a BlockMissingError if
-        it is lost already."""
+        """Start replicating a part, and return the future, which is also stored as ``part.probe``.
+
+        The future fails with BlockMissingError if the part is already lost.
+        """
         if part.probe is None or part.probe.running() or part.probe.done():
             part.probe = self._threads.submit(self._secure, weakref.ref(part))
             part.probe.add_done_callback(drop_traceback)
@@ -72,7 +74,8 @@ class PartCopier:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _secure(self, reference: weakref.ref[StagePart]) -> None:
-        if (part := reference()) is None:  # no stage needs it any more
+        # The part has been garbage collected, so no stage needs it any more.
+        if (part := reference()) is None:
             return
         with part.copying:
             for _ in range(REPLICATIONS_MAX):
@@ -87,13 +90,13 @@ class PartCopier:
 
 
 def drop_traceback(future: Future[Any]) -> None:
-    """The frames of an error would keep its part alive."""
+    """Clear the traceback of a future's exception, whose frames would keep stored data alive."""
     if not future.cancelled() and (error := future.exception()) is not None:
         error.__traceback__ = None
 
 
 def with_part_named(outcome: Outcome, name: str) -> Outcome:
-    """Return the outcome of an attempt whose part the pool keeps under this name."""
+    """Return a copy of an attempt's outcome that refers to its output part by this name."""
     if isinstance(outcome, MapOutput) and outcome.kept is not None:
         return replace(outcome, kept=replace(outcome.kept, part=_named(outcome.kept.part, name)))
     assert isinstance(outcome, ReduceOutput)
@@ -106,7 +109,7 @@ def _named(part: OutputPart, name: str) -> OutputPart:
 
 
 def part_lost(order: StartAttempt) -> Failed:
-    """The outcome that restarts a job, because an attempt needs a part that has no copy left."""
+    """Return the failure that restarts a job because all copies of a required part are lost."""
     message = (
         f"{order.shown_attempt} needs output of an earlier stage that the engine has lost. A job "
         "cannot restart once a loop has items from its handle: loop over the pipeline itself, "

@@ -1,8 +1,8 @@
-"""Keeps track of the bytes that stay in an engine, and finds out which of them are lost.
+"""Tracks the data that is stored in an engine, and detects when it has been lost.
 
-An engine can compute lost bytes again by itself. But a map need not write the same bytes twice: it
-can use random numbers, and it gives records back if it is slow. So a reduce task checks what it
-reads against the checksums of the attempt that the scheduler has accepted.
+An engine may recompute lost data on its own. But a map task does not always produce the same bytes:
+it can use random numbers, and it requeues records if it is slow. A reduce task therefore verifies
+its input against the checksums of the attempt that the scheduler accepted.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from map_reduce.engines import Engine, EngineCall, Slice
 
 
 def running_checksums(output: bytes, sizes: Sequence[int]) -> tuple[int, ...]:
-    """The CRC-32 of a map's output up to the end of each partition."""
+    """Return the cumulative CRC-32 of a map output at the end of each partition."""
     view = memoryview(output)
     checksum = 0
     checksums = []
@@ -31,13 +31,14 @@ def running_checksums(output: bytes, sizes: Sequence[int]) -> tuple[int, ...]:
 
 
 def is_intact(data: bytes, checksums: tuple[int, int]) -> bool:
-    """Whether these are the bytes that :meth:`KeptBytes.checksums` has described."""
+    """Return whether ``data`` matches a pair of checksums from :meth:`KeptBytes.checksums`."""
     before, after = checksums
     return zlib.crc32(data, before) == after
 
 
 class KeptBytes:
-    """Bytes that the engine keeps, in parts of these sizes. ``kept`` is its reference to them."""
+    """Data stored in the engine, in parts of the given sizes. ``kept`` is the engine's
+    reference."""
 
     def __init__(self, kept: Any, sizes: Sequence[int], checksums: Sequence[int] = ()) -> None:
         self.kept = kept

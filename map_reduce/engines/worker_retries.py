@@ -1,9 +1,10 @@
-"""Repeats an attempt on an engine's other workers if its failure can be the fault of its worker.
+"""Retries an attempt on an engine's other workers if its worker might have caused the failure.
 
-The scheduler sees a whole engine as one node, and an engine chooses the worker of each call itself.
-So a *site* stands for all workers with the same machine, user, folder and environment. An attempt
-is sent in growing waves of copies, and sites that have tried it decline. A declining call keeps its
-slot for a moment, so that the engine gives the other copies to other workers.
+The scheduler sees a whole engine as one node, and the engine chooses the worker for each call. A
+*site* is the set of workers with the same machine, user, working directory and environment. Copies
+of the attempt are submitted in waves of increasing size, and sites that have already tried it
+decline. A declining call holds its slot briefly, so that the engine assigns the remaining copies to
+other workers.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ SURVEY_TIMEOUT_S = 600.0
 
 
 class Sites:
-    """The known sites of an engine. Safe to use from many threads."""
+    """Tracks an engine's sites, which are groups of workers with the same environment.
+    Thread-safe."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -41,15 +43,15 @@ class Sites:
         self._changed_s = -math.inf
 
     def note_change(self) -> None:
-        """Note that workers have come or gone, so that earlier answers no longer count."""
+        """Record that workers have joined or left, which invalidates the known sites."""
         self._changed_s = time.monotonic()
 
     def note(self, site: str) -> None:
-        """Note that a site has just answered."""
+        """Record that a site has just responded."""
         self._seen_s[site] = time.monotonic()
 
     def current(self) -> set[str]:
-        """The sites that have answered lately. Asks the engine's workers from time to time."""
+        """Return the sites that have responded recently. Poll the workers if the list is stale."""
         with self._lock:
             now_s = time.monotonic()
             changed_s = self._changed_s
@@ -72,11 +74,11 @@ class Sites:
 
 
 class SiteSearch:
-    """Retries a failed attempt on other sites until it succeeds, in a thread of its own.
+    """Retries a failed attempt on other sites until it succeeds, in a background thread.
 
     Attributes:
-        future: gets what the successful call returned, or else one failure for all sites.
-            Cancelling it ends the search.
+        future: resolves to the result of the successful call, or else to a combined failure for all
+            sites. Cancelling it stops the search.
     """
 
     def __init__(
@@ -96,7 +98,8 @@ class SiteSearch:
             future.cancel()
 
     def _run(self) -> None:
-        with contextlib.suppress(InvalidStateError):  # cancelled: nobody waits for the outcome
+        # Setting the outcome raises InvalidStateError if the future has been cancelled.
+        with contextlib.suppress(InvalidStateError):
             try:
                 returned = self._search()
             except BaseException as error:  # noqa: BLE001  an engine can raise anything
@@ -119,7 +122,8 @@ class SiteSearch:
             declined_waves += 1
             for returned in [future.result() for future in self._wave]:
                 if not returned.told:
-                    continue  # declined
+                    # An empty reply means that the site declined the call.
+                    continue
                 hosted = msgpack_decoder(host.HostedOutcome).decode(returned.told)
                 if not (isinstance(hosted.outcome, Failed) and hosted.outcome.is_local):
                     return returned
@@ -128,7 +132,10 @@ class SiteSearch:
         return Returned(msgspec.msgpack.encode(outcome), None)
 
     def _copy(self, tried: tuple[str, ...]) -> EngineCall:
-        """The call for other sites. It gives no records back, so it covers all of the first."""
+        """Return a copy of the call that the sites in ``tried`` will decline.
+
+        The copy never requeues records, so it covers all records of the original attempt.
+        """
         hosted = msgpack_decoder(host.HostedAttempt).decode(self._call.argument)
         order = hosted.order
         if isinstance(order.work, MapWork | WholeWork):
@@ -138,7 +145,7 @@ class SiteSearch:
 
 
 def _merge_failures(failures: Sequence[Failed]) -> Failed:
-    """One failure for all sites. Only records that failed on each of them remain doubtful."""
+    """Combine the failures of all sites, keeping only the records that failed on every site."""
     with_doubts = [failed for failed in failures if failed.doubtful]
     if not with_doubts:
         crashes = {

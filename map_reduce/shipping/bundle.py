@@ -1,8 +1,8 @@
-"""Pickles a job's functions together with the code bundle: all that they need of the script.
+"""Pickles a job's functions with their code bundle, which has everything they need from the script.
 
-Objects that the script defines are sent by value; nodes import its other modules (see
-``pickling/arrival.py``). While the functions are pickled, :class:`BundleBuilder` finds these
-modules::
+Objects that the script defines are sent by value, whereas nodes import the user's other modules
+(see ``pickling/arrival.py``). :class:`BundleBuilder` discovers those modules while the functions
+are being pickled::
 
     functions ──▶ modules whose objects they use, and that their code imports
     modules   ──▶ modules that they import                                    (modules.py)
@@ -75,40 +75,43 @@ _NOT_DATA = frozenset(
 
 
 _ANY_GLOBAL = frozenset(("globals", "eval", "exec", "__main__"))
-"""Code that uses one of these names can look up any global."""
+"""Names that let code look up any global variable dynamically."""
 
 
 _ANY_ATTRIBUTE = _ANY_GLOBAL | {"getattr", "hasattr", "vars", "dir", "attrgetter", "getmembers"}
-"""Code that uses one of these names can look up any attribute of a module."""
+"""Names that let code look up any attribute of a module dynamically."""
 
 
 _ANY_MODULE = frozenset(("import_module", "__import__", "resolve_name"))
-"""Code that uses one of these names can look up any module, as with ``sys.modules``."""
+"""Names that let code look up any module dynamically, as ``sys.modules`` does."""
 
 
 _CONTAINERS = frozenset((list, dict, set, bytearray, deque, defaultdict, Counter, OrderedDict))
 
 
 NESTED_JOBS_MAX = 3
-"""How deep the jobs can nest that one line of a module starts on import. The module can end the
-nesting by itself, for example with an environment variable."""
+"""Maximum nesting depth of jobs that one line of a module starts at import time.
+
+Some nesting is allowed because the module can stop the recursion itself, for example with an
+environment variable.
+"""
 
 
 _DEFINITIONS = (type, types.FunctionType, functools._lru_cache_wrapper)
-"""The types of objects that pickles refer to by their names."""
+"""Types whose instances are pickled by name."""
 
 
 _INTERNING_MODULES = frozenset(("builtins", "re"))
-"""Types whose objects several modules can share by chance."""
+"""Modules whose objects can be interned or cached, so that unrelated modules may share them."""
 
 
 _NEVER_COPIED = frozenset(("_thread", "threading", "queue", "sqlite3", "weakref"))
 
 _SENT_MODULES: set[str] = set()
-"""The user's modules that this process has sent with any job."""
+"""Names of the user's modules that this process has sent with any job."""
 
 _INSTALLED: dict[str, types.ModuleType] = {}
-"""Modules that are known not to be the user's own, because there can be thousands."""
+"""Cache of the modules known not to be user modules. There can be thousands of them."""
 
 
 def pickle_with_bundle(
@@ -121,18 +124,19 @@ def pickle_with_bundle(
     has_seed: bool = False,
     separate: SeparateBuffers | None = None,
 ) -> bytes:
-    """Return a pickle of ``value`` that first loads what it needs; ``pickle.loads`` opens it.
+    """Pickle ``value`` together with its code bundle, in a form that ``pickle.loads`` can load.
 
     Args:
         private: whether to send all environment variables.
-        chained: whether to send the classes that earlier jobs have sent, as they are now.
-        used: the modules that ``value`` uses are added to it.
-        has_seed: whether the job has one, so that workers need not watch its random generators.
-        separate: receives the buffers. The returned pickle then needs them to be loaded.
+        chained: whether to include the current definitions of the classes that earlier jobs sent.
+        used: collects the modules that ``value`` uses.
+        has_seed: whether the job has a seed, in which case workers need not monitor its random
+            generators.
+        separate: collects the out-of-band buffers, which are then required to load the pickle.
 
     Raises:
-        FunctionError: it would take more than ``bytes_max``.
-        Exception: as :func:`map_reduce.pickling.dumps`.
+        FunctionError: the pickle would be larger than ``bytes_max``.
+        Exception: see :func:`map_reduce.pickling.dumps`.
     """
     monkeypatches.warn_of_mocked_open()
     create_builder = functools.partial(BundleBuilder, bytes_max, chained=chained, separate=separate)
@@ -145,8 +149,11 @@ def pickle_with_bundle(
         raise
     except Exception:  # noqa: BLE001  a user's __reduce__ can raise anything
         shared = None
+    # Start over if the first pass failed, or if it copied objects from modules that nodes import
+    # anyway. The second pass refers to the modules' objects instead of copying them.
     if shared != frozenset():
-        pickled = b""  # it can be large
+        # Free the first pickle, which can be large.
+        pickled = b""
         builder = create_builder(shared)
         pickled = _build_pickle(value, builder, private, has_seed)
     if builder.has_aliased_globals():
@@ -159,7 +166,8 @@ def pickle_with_bundle(
 
 
 def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: bool) -> bytes:
-    markers.register_members(sys.modules["__main__"])  # items can contain them
+    # Input items can contain the script's markers.
+    markers.register_members(sys.modules["__main__"])
     pickled = builder.pickle_functions(value)
     bundle = builder.build(private)._replace(import_sites=builder.trace_import_sites())
     if not has_seed and (notes := builder.describe_generators()):
@@ -172,23 +180,25 @@ def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: b
 
 
 def _prepend_bundle(bundle: bytes, pickled: bytes, arrive: Callable[..., None]) -> bytes:
-    """Return a pickle that calls ``arrive(bundle)``, drops the result, and goes on as ``pickled``.
+    """Return a pickle that calls ``arrive(bundle)``, discards the result, and then loads
+    ``pickled``.
 
-    Nothing in the first part is memoized, so the memo numbers in the second part stay right.
+    The prefix memoizes nothing, so the memo indexes in ``pickled`` remain valid.
     """
-    head, body = pickled[:2], memoryview(pickled)[2:]  # the protocol
+    # The first two bytes declare the pickle protocol.
+    head, body = pickled[:2], memoryview(pickled)[2:]
     argument = pickle.BINBYTES8 + len(bundle).to_bytes(8, "little") + bundle
     return b"".join((head, _encode_call(arrive, argument), pickle.POP, body))
 
 
 def _encode_call(function: Callable[..., Any], argument: bytes) -> bytes:
-    """Return the pickle instructions that call a function with one pickled argument."""
+    """Return the pickle opcodes that call a function with one already pickled argument."""
     name = f"{function.__module__}\n{function.__name__}\n".encode()
     return pickle.GLOBAL + name + argument + pickle.TUPLE1 + pickle.REDUCE
 
 
 def _encode_reference(reference: int | tuple[int, int]) -> bytes:
-    """Return the pickle instructions for a number or a pair of numbers."""
+    """Return the pickle opcodes for an integer or a pair of integers."""
     if isinstance(reference, int):
         return pickle.BININT + reference.to_bytes(4, "little")
     return b"".join(map(_encode_reference, reference)) + pickle.TUPLE2
@@ -202,7 +212,7 @@ def _too_large(bytes_max: int) -> FunctionError:
 
 
 class _FunctionsFile(io.BytesIO):
-    """Refuses to grow beyond a limit, before it takes the memory."""
+    """An in-memory file that rejects writes beyond a size limit before allocating the memory."""
 
     def __init__(self, taken_bytes: int, bytes_max: int) -> None:
         super().__init__()
@@ -210,7 +220,8 @@ class _FunctionsFile(io.BytesIO):
         self._bytes_max = bytes_max
 
     def write(self, data: Any) -> int:
-        size = memoryview(data).nbytes  # large arrays come as buffers, which have no length
+        # Large arrays are written as pickle buffers, which do not support len().
+        size = memoryview(data).nbytes
         if self._taken_bytes + self.tell() + size > self._bytes_max:
             raise _too_large(self._bytes_max)
         return super().write(data)
@@ -220,11 +231,11 @@ class BundleBuilder:
     """Builds the code bundle of one job.
 
     Args:
-        shared: modules that nodes import, so that functions of the script use the same objects as
-            these modules do; None for all. From others, functions get copies of what they use, such
-            as a data frame, which saves the import. An engine of SQLAlchemy, for example, cannot be
-            copied.
-        chained, separate: as in :func:`pickle_with_bundle`.
+        shared: modules whose objects are sent by reference, so that the script's functions use the
+            same objects as the module does after a node has imported it. None means all modules.
+            Objects from other modules, such as a data frame, are copied, which saves the import.
+            Not every object can be copied, however; an SQLAlchemy engine is an example.
+        chained, separate: see :func:`pickle_with_bundle`.
     """
 
     def __init__(
@@ -236,43 +247,48 @@ class BundleBuilder:
     ) -> None:
         self._separate = separate
         self.separates_globals = separate is not None
-        self._sent_globals: dict[int, Any] = {}  # the result of separate_global, by id
-        self._large_globals: list[tuple[Any, bytes]] = []  # with their pickles
+        self._sent_globals: dict[int, Any] = {}  # id of a value -> result of separate_global()
+        self._large_globals: list[tuple[Any, bytes]] = []  # (value, pickle) pairs
         self._chained = chained
         self.shared = shared
         self.shared_after_all: frozenset[str] = frozenset()
-        """Modules of which objects were copied, although nodes import them."""
+        """Modules whose objects were copied although nodes import these modules anyway."""
         self.named_modules: set[str] = set()
-        """The modules that the pickled objects are from."""
+        """Names of the modules that define the pickled objects."""
         self.packages: set[str] = set()
-        """The top-level modules that the functions use, and that nodes must have installed."""
+        """Top-level packages that the functions use and that must be installed on the nodes."""
         self.generator_notes: set[str] = set()
         self._copied: set[str] = set()
         self._bytes_max = bytes_max
         self._taken_bytes = 0
         self._sources = ModuleSources()
         self._todo: list[Callable[[], None]] = []
-        self._seen: dict[object, Any] = {}  # kept alive, so that no other object gets its id
+        # The values are kept alive so that their ids cannot be reused.
+        self._seen: dict[object, Any] = {}
         self._installed: dict[str, dict[str, Any]] = {}
         self._contents: dict[str, dict[str, bytes]] = {}
         self._lines: dict[str, dict[int, str]] = {}
         self._owners: dict[int, tuple[types.ModuleType, str]] | None = None
         self._main_by_name = False
-        self._names: set[str] = set()  # in the code that is sent by value
+        # All names that occur in code that is sent by value.
+        self._names: set[str] = set()
         self._snapshot: module_state.Snapshot | None = None
-        self._memo: Any = None  # of the pickle of the functions
-        self._buffers: list[memoryview] = []  # of that pickle
-        self._nested_buffers: list[memoryview] = []  # of the pickles in the bundle
+        # The pickler's memo and out-of-band buffers from pickling the functions.
+        self._memo: Any = None
+        self._buffers: list[memoryview] = []
+        # Out-of-band buffers of the pickles that are nested in the bundle.
+        self._nested_buffers: list[memoryview] = []
         self._is_in_snapshot = False
         self.markers = markers.MarkerRegistrar()
         self.sharing: list[tuple[Any, Any]] = []
-        """The objects that the functions share with the modules, and their references."""
+        """Objects that the functions share with the modules, as (object, reference) pairs."""
 
     def pickle_value(self, value: Any, defining: str = "") -> bytes:
-        """Pickle a value, and note what it needs.
+        """Pickle a value and record its dependencies.
 
         Args:
-            defining: the module that nodes make from this value, and that is still empty then.
+            defining: the module that nodes will rebuild from this value. That module is still empty
+                when the value is loaded.
         """
         with _FunctionsFile(self._taken_bytes, self._bytes_max) as file:
             _TrackingPickler(file, self, defining, in_band=True).dump(value)
@@ -281,7 +297,7 @@ class BundleBuilder:
         return data
 
     def _pickle_with_buffers(self, value: Any) -> bytes:
-        """Do what :meth:`pickle_value` does, and leave the memory of large arrays out."""
+        """Like :meth:`pickle_value`, but send the memory of large arrays out of band."""
         with _FunctionsFile(self._taken_bytes, self._bytes_max) as file:
             pickler = self.pickler(file)
             pickler.dump(value)
@@ -295,12 +311,13 @@ class BundleBuilder:
         return pickle.dumps(call, PROTOCOL)
 
     def add_buffers(self, added: Sequence[memoryview], /) -> Sequence[int]:
-        """Send the buffers of a pickle in the bundle, and return their numbers."""
+        """Add the out-of-band buffers of a nested pickle to the bundle, and return their
+        indexes."""
         self._nested_buffers += added
         return range(len(self._nested_buffers) - len(added), len(self._nested_buffers))
 
     def pack(self, pickled: bytes) -> bytes:
-        """Return the finished pickle of the functions together with all buffers."""
+        """Join the functions' final pickle with all buffers, unless those are sent separately."""
         sent = [*self._nested_buffers, *self._buffers]
         if sent and len(pickled) + sum(buffer.nbytes for buffer in sent) > self._bytes_max:
             raise _too_large(self._bytes_max)
@@ -312,9 +329,13 @@ class BundleBuilder:
         return pickled
 
     def separate_global(self, value: Any, main: Mapping[str, Any]) -> Any:
-        """Return the object to pickle for a global of the script: a reference to a buffer if the
-        value is large plain data, and otherwise the value itself."""
-        from map_reduce.shipping.large_values import pickle_large_global  # late: only for pools
+        """Return the object to pickle in place of one of the script's global variables.
+
+        Large plain data is replaced by a reference to a buffer. Other values are returned
+        unchanged.
+        """
+        # Imported lazily because only pools need it.
+        from map_reduce.shipping.large_values import pickle_large_global
 
         if id(value) not in self._sent_globals:
             self._sent_globals[id(value)] = value
@@ -328,8 +349,11 @@ class BundleBuilder:
         return self._sent_globals[id(value)]
 
     def has_aliased_globals(self) -> bool:
-        """Whether a separated global shares an object with the functions, with the state of a
-        module, or with another separated global. Call :meth:`build` first."""
+        """Return whether a separately pickled global shares an object with the rest of the bundle.
+
+        The rest consists of the functions, the module state and the other separately pickled
+        globals. Call :meth:`build` first.
+        """
         if not self._large_globals:
             return False
         from map_reduce.shipping.large_values import iter_objects
@@ -347,7 +371,7 @@ class BundleBuilder:
         return False
 
     def pickle_functions(self, value: Any) -> bytes:
-        """Pickle the functions of the job, and note what they need."""
+        """Pickle the job's functions and record their dependencies."""
         with _FunctionsFile(0, self._bytes_max) as file:
             pickler = _TrackingPickler(file, self, "", separates_globals=self.separates_globals)
             pickler.dump(value)
@@ -356,9 +380,9 @@ class BundleBuilder:
             return file.getvalue()
 
     def pickle_with_shared_objects(self, value: Any) -> bytes:
-        """Pickle the functions again, with references to the objects of the modules.
+        """Pickle the functions again, referring to the modules' objects instead of copying them.
 
-        These objects are put into the memo of pickle beforehand, at both ends.
+        The shared objects are preloaded into the memo of both the pickler and the unpickler.
         """
         with _FunctionsFile(0, self._bytes_max) as file:
             pickler = _TrackingPickler(file, self, "", separates_globals=self.separates_globals)
@@ -374,16 +398,18 @@ class BundleBuilder:
         return pickled[:2] + memoized + pickled[2:]
 
     def pickler(self, file: Any) -> ArrayPickler:
-        """Return a pickler that notes what it sends by name."""
+        """Return a pickler that reports the objects it pickles by name to this builder."""
         return _TrackingPickler(file, self, "")
 
     def trace_import_sites(self) -> tuple[tuple[str, int], ...]:
-        """Return the imports that lead to the job, and that its workers repeat. Call :meth:`build`
-        first.
+        """Return the (module, line) pairs of the imports that started the job and that workers
+        repeat.
+
+        Call :meth:`build` first.
 
         Raises:
-            FunctionError: the same line has started so many of the jobs above this one that it
-                seems to go on without end.
+            FunctionError: the same line has started so many of this job's ancestors that the
+                recursion appears to be infinite.
         """
         site = find_import_site()
         if site is None:
@@ -402,12 +428,13 @@ class BundleBuilder:
         used.own.update(self._sources.list_names())
 
     def build(self, private: bool) -> arrival.CodeBundle:
-        """Return everything that the pickled values need."""
+        """Return the code bundle with all dependencies of the values pickled so far."""
         main = vars(sys.modules["__main__"])
         rest = self._earlier_classes(main) if self._chained else []
         self._walk_all()
         rest += self._pickle_main_globals(get_sent_globals(main)) if self._main_by_name else ()
-        # Settings and changes, which follow, also concern packages that only the script uses.
+        # Determine the required packages now, because the settings and monkeypatches below can
+        # involve packages that only the script uses.
         named = {name for name in self.named_modules if name in sys.modules}
         self.packages = select_packages(named | self._sources.others, self._sources.has)
         for (module, *path), value in monkeypatches.changed_by_script():
@@ -428,7 +455,8 @@ class BundleBuilder:
         _SENT_MODULES.update(module.__name__ for module in self._sources.loaded())
         if files := process_settings.share_files():
             settings["files"] = files
-        if paths := self._sources.stream_paths():  # workers cannot find them in compressed code
+        # Workers cannot search the compressed code for these paths, so list them here.
+        if paths := self._sources.stream_paths():
             settings["stream_paths"] = paths
         self.shared_after_all = frozenset(filter(self._sources.has, self._copied))
         return arrival.CodeBundle(
@@ -446,8 +474,10 @@ class BundleBuilder:
         )
 
     def _add_commands(self) -> dict[str, dict[tuple[str, ...], int]]:
-        """Send what installed commands have changed in their packages, and return the digests of
-        the other variables that the functions can reach there."""
+        """Add the changes that running console commands have made to their own packages.
+
+        Returns digests of the other variables in those packages that the functions can reach.
+        """
         digests: dict[str, dict[tuple[str, ...], int]] = {}
         for command in script.running_commands():
             names = (
@@ -465,8 +495,11 @@ class BundleBuilder:
         return digests
 
     def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
-        """Add the modules whose classes can be in data that the cluster holds, and return pickles
-        of such classes of the script. That data has only their earlier definitions."""
+        """Add the current definitions of classes whose instances the cluster may already store.
+
+        The stored data contains only their earlier definitions. Classes from the user's modules are
+        added through their modules, and the script's own classes are returned as pickles.
+        """
         tracked: list[type] = cloudpickle_internals.list_tracked()
         names = _SENT_MODULES | {kind.__module__ for kind in tracked}
         for module in list_own_modules():
@@ -487,14 +520,17 @@ class BundleBuilder:
         ]
 
     def _add_if_it_has_source(self, module: types.ModuleType) -> None:
-        """A module without a source is sent by value, and could fail a job that never uses it."""
+        """Add a module to the bundle only if its source is available.
+
+        A module without source is sent by value, which could fail a job that never uses it.
+        """
         sources = ModuleSources()
         sources.require(module.__name__)
         if sources.has_source(module.__name__):
             self.add_module(module)
 
     def _walk_all(self) -> None:
-        """Add modules and their state until nothing refers to further ones."""
+        """Add modules and their state until no new dependencies are discovered."""
         count = -1
         while count != len(self._seen):
             count = len(self._seen)
@@ -516,7 +552,7 @@ class BundleBuilder:
 
     @contextlib.contextmanager
     def _in_snapshot(self) -> Iterator[None]:
-        """Note that the job may never use what is pickled meanwhile."""
+        """Mark the objects pickled in this context as module state that the job may never use."""
         self._is_in_snapshot = True
         try:
             yield
@@ -524,7 +560,7 @@ class BundleBuilder:
             self._is_in_snapshot = False
 
     def _dynamically_used_modules(self) -> Iterator[types.ModuleType]:
-        """Yield the modules that code can get to without an import statement."""
+        """Yield the modules that the job's code can access without an import statement."""
         names = self._names if self._snapshot is None else self._snapshot.reached(self._names)[0]
         if not _ANY_MODULE.isdisjoint(names) or {"sys", "modules"} <= names:
             yield from script.modules_of_script(names - self._sources.sourceless.keys())
@@ -536,7 +572,7 @@ class BundleBuilder:
                     yield value
 
     def _state(self) -> state.ModulesState | None:
-        """Return the state of the modules, and note what the functions share with it."""
+        """Return the modules' state, and record which objects the functions share with it."""
         if self._snapshot is None:
             return None
         pickled = [value for _, value in self._memo.copy().values()] if self._memo else []
@@ -566,9 +602,11 @@ class BundleBuilder:
             raise _too_large(self._bytes_max) from None
 
     def _pickle_main_globals(self, main: Mapping[str, Any]) -> list[bytes]:
-        """Return all globals of the script that can be pickled, as pickled dicts. They are pickled
-        together because they can refer to each other, but for those that need installed packages,
-        because a node can lack one."""
+        """Return all picklable globals of the script as a list of pickled dicts.
+
+        Globals are pickled together because they can refer to each other. Those that may need an
+        installed package are pickled individually, because the package can be missing on a node.
+        """
         apart = []
         together = {}
         for name, value in [*main.items()]:
@@ -582,13 +620,12 @@ class BundleBuilder:
         return [part for values in (together, *apart) for part in self._pickle_in_parts(values)]
 
     def _pickle_in_parts(self, values: dict[str, Any]) -> list[bytes]:
-        """Return one pickle of these values or, if that is impossible, several without those that
-        cannot be pickled."""
+        """Pickle a dict of values. On failure, bisect it and omit the unpicklable values."""
         try:
             return [self._pickle_with_buffers(values)]
         except MemoryError:
             raise
-        except Exception:  # noqa: BLE001  code that misses the value raises a NameError
+        except Exception:  # noqa: BLE001  code that needs an omitted value raises NameError
             if len(values) < 2:
                 return []
             pairs = [*values.items()]
@@ -599,23 +636,23 @@ class BundleBuilder:
             ]
 
     def add_named_object(self, module: types.ModuleType, name: str) -> None:
-        """Note that an object of a module is sent by name."""
+        """Record that one of a module's objects is pickled by name."""
         self.add_global(module, name.partition(".")[0])
 
     def add_source(self, name: str) -> bool:
-        """Send a module, and return whether workers make it from its source."""
+        """Add a module to the bundle, and return whether workers rebuild it from source."""
         if not self._sources.has(name):
             self._sources.require(name)
         return name not in self._sources.sourceless
 
     def add_module(self, module: types.ModuleType) -> None:
-        """Note that a module is sent by name, so that code can use all of its attributes."""
+        """Record that a module is pickled by name, so that code can use any of its attributes."""
         if not self.add_source(module.__name__) and self._is_new(module):
             for name in vars(module).keys() - _NOT_DATA:
                 self._todo.append(functools.partial(self._add_if_possible, module, name))
 
     def add_code(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
-        """Note the modules that this code uses and imports, because it will run on the nodes."""
+        """Record the modules that a code object uses or imports, since it will run on the nodes."""
         if self._is_new(code):
             package = namespace.get("__package__") or ""
             for name in self._sources.require_imports(code, package):
@@ -629,12 +666,12 @@ class BundleBuilder:
                 self._main_by_name = True
 
     def add_code_by_value(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
-        """Do what :meth:`add_code` does, for code that is sent by value."""
+        """Like :meth:`add_code`, but also record the code's names, since it is sent by value."""
         self.add_code(code, namespace)
         self._names |= names_and_strings_in(code)
 
     def add_used_module(self, value: Any, code: types.CodeType) -> None:
-        """Note what the code needs of a value, if that is a module."""
+        """If ``value`` is a module, record the parts of it that ``code`` depends on."""
         if not _is_module(value) or value.__name__ in MAIN_NAMES:
             return
         if not self._is_new((value.__name__, code)):
@@ -642,11 +679,12 @@ class BundleBuilder:
         if not is_user_module(value):
             for (module, *path), replacement in monkeypatches.replaced_attributes(value, code):
                 self._add_change(module, path, replacement)
-        elif id(sys.modules.get(value.__name__)) == id(value):  # others are sent by value
+        # A module that is not registered in sys.modules is sent by value instead.
+        elif id(sys.modules.get(value.__name__)) == id(value):
             self.add_module(value)
 
     def global_value(self, value: Any) -> Any:
-        """Return the object that is sent for a global variable with this value."""
+        """Return the object to send for a global's value. Random generators get a new seed."""
         if (new := reseed_generator(value)) is None:
             return value
         from map_reduce.pickling import generators
@@ -657,10 +695,11 @@ class BundleBuilder:
         return DeferredCall(rebuild.note_lost_seed, (new,))
 
     def describe_generators(self) -> list[str]:
-        """Return what workers have to watch, as ``execution/random_warnings.py`` takes it."""
+        """Return the random generators that ``execution/random_warnings.py`` should monitor."""
         uses_random = "random" in self.named_modules or "random" in self._sources.others
         names = {"random"} if uses_random else set()
-        if self.packages and "numpy.random" in sys.modules:  # many packages draw from it
+        # Many packages use NumPy's global generator internally.
+        if self.packages and "numpy.random" in sys.modules:
             names.add("numpy.random")
         if not names:
             return sorted(self.generator_notes)
@@ -671,7 +710,8 @@ class BundleBuilder:
         return sorted(self.generator_notes | seeded)
 
     def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
-        """Keep the source lines of code that is sent by value, for tracebacks."""
+        """Store the source lines of code that is sent by value, so that tracebacks can show
+        them."""
         pieces = self._lines.setdefault(code.co_filename, {})
         if code.co_firstlineno not in pieces:
             lines = linecache.getlines(code.co_filename, dict(namespace))
@@ -679,7 +719,10 @@ class BundleBuilder:
             pieces[code.co_firstlineno] = "".join(lines[code.co_firstlineno - 1 : last])
 
     def find_owner(self, value: Any) -> tuple[types.ModuleType, str] | None:
-        """Return the user's module that has this very object, and the object's name there."""
+        """Return the user module that holds this object as a global, and the global's name.
+
+        Returns None if there is no such module, or if the object should be copied instead.
+        """
         kind: Any = type(value)
         has_identity = _has_identity(value)
         if not has_identity and kind.__module__ in _INTERNING_MODULES:
@@ -697,18 +740,21 @@ class BundleBuilder:
             and self._is_in_snapshot
             and self._sources.has_source(location[0].__name__)
         ):
-            return None  # the snapshot has it, and is loaded before the module has its state
+            # The snapshot already contains the object, and it is loaded before the module's state
+            # is restored, so it cannot look the object up in the module.
+            return None
         if location is None or has_identity or self.shared is None:
             return location
         name = location[0].__name__
         if name in self.shared:
             return location
-        if kind.__hash__ in (None, object.__hash__):  # it can change
+        # Objects that are unhashable or hashed by identity may be mutable.
+        if kind.__hash__ in (None, object.__hash__):
             self._copied.add(name)
         return None
 
     def add_global(self, module: types.ModuleType, name: str) -> None:
-        """Note that a global variable of a module is used."""
+        """Record that the job uses one of a module's global variables."""
         if not self._is_in_snapshot:
             self._names.add(name)
         if self.add_source(module.__name__) or name in _NOT_DATA:
@@ -718,13 +764,16 @@ class BundleBuilder:
             self._todo.append(functools.partial(add, module, name))
 
     def _add_content(self, module: types.ModuleType, name: str) -> None:
-        """Send a global variable of a module that has no source."""
+        """Add the value of a global variable of a sourceless module to the bundle."""
         contents = self._contents.setdefault(module.__name__, {})
         if name not in contents:
             contents[name] = self.pickle_value(vars(module)[name], defining=module.__name__)
 
     def _add_if_possible(self, module: types.ModuleType, name: str) -> None:
-        """Do what :meth:`_add_content` does, for a variable that the job may not use."""
+        """Like :meth:`_add_content`, but add a placeholder if the value cannot be pickled.
+
+        This is for variables that the job might never use.
+        """
         try:
             self._add_content(module, name)
         except MemoryError:
@@ -738,11 +787,12 @@ class BundleBuilder:
             self._contents[module.__name__][name] = pickle.dumps(placeholder, PROTOCOL)
 
     def _add_change(self, module: str, path: Sequence[str], value: Any) -> None:
-        """Send a change of an installed module, or warn that this is impossible."""
+        """Add a monkeypatch of an installed module to the bundle, or warn if it cannot be sent."""
         try:
             change = DELETED if value is MISSING else encode_change(value, self.pickle_value)
             problem = "cannot be pickled" if change is NotImplemented else ""
-        except FunctionError:  # the functions may not use it
+        except FunctionError:
+            # This is only a warning because the functions might not use the value.
             problem = "is too large to be sent"
         if problem:
             warn(
@@ -754,11 +804,12 @@ class BundleBuilder:
         for part in path[:-1]:
             changes = changes.setdefault(part, {})
             if not isinstance(changes, dict):
-                return  # the whole object is sent
+                # The parent object is already sent as a whole, including this attribute.
+                return
         changes[path[-1]] = change
 
     def _complete_sourceless_modules(self) -> None:
-        """Send all globals of a module without a file if another module imports from it."""
+        """Add all globals of each sourceless module that another module imports."""
         for name, module in [*self._sources.sourceless.items()]:
             if name in self._sources.imported:
                 self.add_module(module)
@@ -772,7 +823,7 @@ class BundleBuilder:
 
 
 def list_own_modules() -> list[types.ModuleType]:
-    """Return the user's own modules that are loaded."""
+    """Return all user modules that are currently imported."""
     own = []
     for name, module in sys.modules.copy().items():
         if _INSTALLED.get(name) is not module:
@@ -784,11 +835,12 @@ def list_own_modules() -> list[types.ModuleType]:
 
 
 def _is_module(value: Any) -> bool:
-    return issubclass(type(value), types.ModuleType)  # isinstance would evaluate a lazy object
+    # isinstance() would trigger the evaluation of a lazy object.
+    return issubclass(type(value), types.ModuleType)
 
 
 def _name_module_of(value: Any) -> str:
-    """Return the name of a module, or of the module that defines a function or an object's type."""
+    """Return a module's name, or the name of the module that defines a function, class or type."""
     kind = type(value)
     if issubclass(kind, types.ModuleType):
         name = object.__getattribute__(value, "__dict__").get("__name__")
@@ -800,8 +852,10 @@ def _name_module_of(value: Any) -> str:
 
 
 def _has_identity(value: Any) -> bool:
-    """Whether an object must stay the same object as in a module, and not become a copy. False for
-    objects that several modules can share by chance, such as a compiled pattern."""
+    """Return whether a module's object must be sent by reference because its identity matters.
+
+    This is false for objects that unrelated modules can share by chance, such as compiled patterns.
+    """
     kind = type(value)
     if kind in _CONTAINERS or kind.__module__ in _NEVER_COPIED:
         return True
@@ -810,7 +864,7 @@ def _has_identity(value: Any) -> bool:
 
 
 def _is_declared_after(value: Any, other: script.ScriptStatement) -> bool:
-    """Whether this is another such class, whose statement comes later."""
+    """Return whether ``value`` is an SQLAlchemy model that the script defines after ``other``."""
     if not isinstance(value, type) or not classes.is_sqlalchemy_model(value):
         return False
     statement = script.find_statement(value.__name__)
@@ -818,7 +872,7 @@ def _is_declared_after(value: Any, other: script.ScriptStatement) -> bool:
 
 
 class _TrackingPickler(ArrayPickler):
-    """A pickler that reports the objects that are sent by name to a :class:`BundleBuilder`."""
+    """A pickler that reports every object it pickles by name to a :class:`BundleBuilder`."""
 
     def __init__(
         self,
@@ -859,8 +913,10 @@ class _TrackingPickler(ArrayPickler):
         return super().reducer_override(value)
 
     def _without_globals(self, value: Any, owner: types.ModuleType | bool | None) -> Any:
-        """Return a module's globals as those of the module on the node; other values as they are.
-        pydantic keeps them for annotations."""
+        """Replace a module's globals dict by a reference to the module's namespace on the node.
+
+        Other values are returned unchanged. pydantic stores such dicts to resolve annotations.
+        """
         return self.namespace(value, owner) if isinstance(owner, types.ModuleType) else value
 
     def reduce_own_object(self, value: Any, module: types.ModuleType, name: str) -> Any:
@@ -915,7 +971,8 @@ class _TrackingPickler(ArrayPickler):
         self._builder.add_code_by_value(code, namespace)
         self._builder.keep_lines(code, namespace)
         for cell in function.__closure__ or ():
-            with contextlib.suppress(ValueError):  # the cell is not filled yet
+            # Reading an empty cell raises ValueError.
+            with contextlib.suppress(ValueError):
                 self._builder.add_used_module(cell.cell_contents, code)
         values = super().used_globals(function, owner, annotations)
         if owner is not None and owner.__name__ not in MAIN_NAMES and is_user_module(owner):

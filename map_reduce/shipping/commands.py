@@ -1,17 +1,18 @@
-"""Finds the state that an installed command has given to its own package.
+"""Finds the changes that an installed console command has made to its own package's state.
 
-After ``pip install .``, the user's program is an installed package, and the script is only the few
-lines that call its ``main``. Such a *command* is a package whose code is running, and that imports
-this library. Tools that merely run the user's code, such as pytest, do not import it.
+After ``pip install .``, the user's program is an installed package, and the script consists only of
+the few lines that call its ``main``. A *command* is such a package: its code is running, and it
+imports this library. Tools that merely run the user's code, such as pytest, do not import it.
 
-Nodes import the package like any installed one, so its data files, its compiled parts and its keys
-in the cache stay as they are. Its *state* is the data that a job's functions can reach by name.
+Nodes import the package like any other installed package, so its data files, extension modules and
+cache keys are unaffected. Its *state* is the data that a job's functions can reach by name.
 
-- If the command has reassigned a constant of the state, all state that differs from a new import
-  (``fresh_import.py``) is sent, and counts for the cache. Otherwise none is sent.
-- Workers make their own values of what cannot travel, and so keep the flags that go with these.
-- What is not sent is compared in the worker, which warns of differences
-  (``pickling/comparison.py``). A run with a cache may need no worker, so the script compares too.
+- If the command has reassigned a constant of the state, all state that differs from a fresh import
+  (``fresh_import.py``) is sent and becomes part of the cache key. Otherwise no state is sent.
+- Workers create their own values for anything that cannot be pickled, so they also keep their own
+  flags that record whether those values are initialized.
+- Workers compare the unsent state with their own, and warn about differences
+  (``pickling/comparison.py``). A cached run may not need any worker, so the script compares it too.
 """
 
 from __future__ import annotations
@@ -49,14 +50,14 @@ _Digests = dict[AttributePath, tuple[int, int | None]]
 _CONSTANT_TYPES = (type(None), bool, int, float, str, bytes, tuple)
 
 _WRAPPED_ATTRIBUTES = ("__wrapped__", "callback", "func")
-"""Where decorators keep a function: those of ``functools``, click's and ``cached_property``."""
+"""Attributes in which ``functools``, click and ``cached_property`` store a decorated function."""
 
 
 class Command:
-    """A running package that uses this library.
+    """An installed package that is running as the user's program and uses this library.
 
     Args:
-        frames: the package's frames on the stack.
+        frames: the stack frames that are executing the package's code.
     """
 
     def __init__(self, package: str, frames: Iterable[types.FrameType]) -> None:
@@ -68,7 +69,7 @@ class Command:
                 self._variables[path[-1]].append((path, value))
 
     def find_changes(self, names: Iterable[str]) -> _Variables:
-        """Return the variables that workers get for code with these names."""
+        """Return the changed variables to send to workers for code that uses these names."""
         reached, codes = self._reach(names)
         on_demand = {name for code in codes for name in _filled_on_demand(code)}
         assigned = {name for code in self._list_own_code() for name in _rebound_names(code)}
@@ -85,7 +86,8 @@ class Command:
         unpicklable = {path for path, value in whole.items() if _digest_pickle(value) is None}
         if not unpicklable and any(path[-1] not in on_demand for path in rest):
             return whole
-        # Workers have to make the rest. A flag of the program would tell them that it is there.
+        # Workers must create the remaining values themselves. Omit the program's "initialized"
+        # flags, which would make workers believe that the values already exist.
         called = {path[-1] for path in reached}
         flags = {
             name
@@ -97,13 +99,14 @@ class Command:
         return {path: value for path, value in constants.items() if path[-1] not in flags}
 
     def _select_changed(self, data: _Variables, modules: tuple[str, ...]) -> _Variables:
-        """Return the data that the program has changed since the import."""
+        """Return the variables in ``data`` that the program has changed since importing them."""
         codes = self._reach(self._variables)[1] if data else ()
         assigned = {name for code in codes for name in _rebound_names(code)}
         changed = {
             path: value
             for path, value in data.items()
-            # A value with a hash of its own, such as a text, changes only by an assignment.
+            # A value that defines its own hash, such as a string, can change only through
+            # assignment.
             if inspect.getattr_static(type(value), "__hash__") in (None, object.__hash__)
             or path[-1] in assigned
             or _differs_from_source(path, value)
@@ -114,12 +117,13 @@ class Command:
             for path, value in changed.items()
             if first and first.get(path) != _digest(value, self._package)
         }
-        # What differs in every import, such as a random generator, belongs to its process.
+        # A value that differs between two fresh imports, such as a random generator, is
+        # process-specific and does not count as a change.
         second = _import_afresh(self._package, modules, number=2) if changed else {}
         return {path: changed[path] for path in changed if first.get(path) == second.get(path)}
 
     def digest_variables(self, names: Iterable[str]) -> dict[AttributePath, int]:
-        """Return digests of the data that code with these names can reach."""
+        """Return digests of the variables that are reachable from code that uses these names."""
         return {
             path: digest_variable(value, self._package)
             for path, value in self._reach(names)[0].items()
@@ -127,10 +131,11 @@ class Command:
         }
 
     def find_unsent(self, names: Iterable[str], *, is_inline: bool) -> _Variables:
-        """Return the data that code with these names can reach, that differs from what an import
-        makes, and that workers do not get. Warn of each, unless the run is inline.
+        """Return the reachable variables that differ from a fresh import but are not sent to
+        workers.
 
-        If the import fails, return all data that may differ.
+        Warns about each of them unless the run is inline. If the fresh import fails, returns all
+        variables that might differ.
         """
         names = {*names}
         sent = self.find_changes(names)
@@ -150,7 +155,7 @@ class Command:
         return unsent
 
     def _reach(self, names: Iterable[str]) -> tuple[_Variables, set[types.CodeType]]:
-        """Return the variables and the code of the package that these names lead to."""
+        """Return the package's variables and code objects that are reachable from these names."""
         todo = [*names]
         seen = set()
         reached: _Variables = {}
@@ -167,7 +172,7 @@ class Command:
         return reached, codes
 
     def _list_own_code(self) -> set[types.CodeType]:
-        """Return the running functions, and the functions that these name."""
+        """Return the code of the running functions and of the functions they refer to by name."""
         running = {
             frame.f_code
             for frame in self._frames
@@ -183,7 +188,7 @@ class Command:
 
 
 def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]:
-    """Return the commands among these installed packages, which are given with their frames."""
+    """Return the packages that use this library, given each running package's stack frames."""
     return [
         Command(package, frames)
         for package, frames in running.items()
@@ -193,7 +198,7 @@ def find_commands(running: Mapping[str, list[types.FrameType]]) -> list[Command]
 
 
 def _select_data(reached: _Variables, sent: _Variables) -> _Variables:
-    """Return the data that is not sent, and that can differ from what an import makes."""
+    """Return the variables that are not sent and whose values might differ from a fresh import."""
     return {
         path: value
         for path, value in reached.items()
@@ -218,7 +223,7 @@ def _digest(value: Any, package: str) -> tuple[int, int | None]:
 
 
 class _OrderedPickler(Pickler):
-    """Writes the same bytes in every process, however it orders sets and shares texts."""
+    """A pickler whose output does not depend on set ordering or on which strings are shared."""
 
     def persistent_id(self, value: Any) -> int | list[int] | None:
         if type(value) is str:
@@ -230,7 +235,8 @@ class _OrderedPickler(Pickler):
 
 
 def _digest_pickle(value: Any) -> int | None:
-    """Return a digest that also covers objects of other packages; None if there is no pickle."""
+    """Return a digest of a value's pickle, or None on failure. It covers third-party objects
+    too."""
     file = io.BytesIO()
     try:
         _OrderedPickler(file).dump(value)
@@ -241,8 +247,11 @@ def _digest_pickle(value: Any) -> int | None:
 
 @functools.cache
 def _import_afresh(package: str, modules: tuple[str, ...], number: int = 1) -> _Digests:
-    """Return digests of the modules' variables, from one new process for each ``number``. They are
-    empty if the import fails."""
+    """Import the modules in a new process, and return digests of their variables.
+
+    Results are cached, so pass a different ``number`` to start another process. The result is empty
+    if the import fails.
+    """
     apps = getattr(sys.modules.get("django.apps"), "apps", None)
     needs_django = getattr(apps, "ready", False) and "DJANGO_SETTINGS_MODULE" in os.environ
     digest = functools.partial(_digest_imported, package, modules, needs_django)
@@ -250,7 +259,8 @@ def _import_afresh(package: str, modules: tuple[str, ...], number: int = 1) -> _
 
 
 def _digest_imported(package: str, modules: tuple[str, ...], needs_django: bool) -> _Digests:
-    if needs_django:  # models cannot be imported before that
+    # Django models cannot be imported before django.setup() has run.
+    if needs_django:
         importlib.import_module("django").setup()
     return {
         path: _digest(value, package)
@@ -285,7 +295,8 @@ def _uses_this_library(module: types.ModuleType) -> bool:
 
 
 def _imported_roots(code: types.CodeType) -> set[str]:
-    """Return more than these, but without decoding the code."""
+    """Return a superset of the top-level packages that the code imports, without disassembling
+    it."""
     return {_root_of(name) for name in code.co_names}
 
 
@@ -294,7 +305,7 @@ def _root_of(module: object) -> str:
 
 
 def _iter_variables(module: types.ModuleType) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the globals of a module, and the attributes of the classes that it defines."""
+    """Yield a module's global variables and the attributes of the classes it defines."""
     for name, value in [*vars(module).items()]:
         if not name.startswith("__"):
             yield (module.__name__, name), value
@@ -305,7 +316,7 @@ def _iter_variables(module: types.ModuleType) -> Iterator[tuple[AttributePath, A
 
 
 def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeType]:
-    """Yield the package's code in a function, a class, an object's class or a table of those."""
+    """Yield the package's code objects found in a function, class, instance or container."""
     kind = type(value)
     parts: list[Any] = []
     if issubclass(kind, type):
@@ -326,12 +337,14 @@ def _iter_code(value: Any, package: str, depth: int = 5) -> Iterator[types.CodeT
     if kind is types.FunctionType and _root_of(value.__globals__.get("__name__")) == package:
         yield value.__code__
         for cell in value.__closure__ or ():
-            with contextlib.suppress(ValueError):  # the cell is not filled yet
+            # Reading an empty cell raises ValueError.
+            with contextlib.suppress(ValueError):
                 parts.append(cell.cell_contents)
     elif _root_of(kind.__module__) == package:
         parts.append(kind)
     for part in parts if depth else ():
-        if not (issubclass(kind, type) and type(part) is value):  # such as a member of an enum
+        # Skip a class's own instances, such as enum members, which lead back to the class.
+        if not (issubclass(kind, type) and type(part) is value):
             yield from _iter_code(part, package, depth - 1)
 
 
@@ -340,7 +353,7 @@ _filled_on_demand = functools.lru_cache(maxsize=1 << 12)(find_filled_on_demand)
 
 
 def _differs_from_source(path: AttributePath, value: Any) -> bool:
-    """Whether the source gives this variable one constant, and the value is another."""
+    """Return whether a variable's value differs from the literal that its source code assigns."""
     constants = _read_constants(sys.modules[path[0]])
     if path[1:] not in constants:
         return False
@@ -352,12 +365,12 @@ def _differs_from_source(path: AttributePath, value: Any) -> bool:
 def _read_constants(module: types.ModuleType) -> _Variables:
     try:
         return dict(_iter_constants(ast.parse(inspect.getsource(module)).body))
-    except (OSError, TypeError, SyntaxError):  # it has no source
+    except (OSError, TypeError, SyntaxError):  # The source is not available.
         return {}
 
 
 def _iter_constants(body: list[ast.stmt]) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the variables of a module or a class that get a constant, and nothing else."""
+    """Yield the module or class variables that are assigned exactly once, to a literal."""
     scopes = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
     nodes = [node for item in body if not isinstance(item, scopes) for node in ast.walk(item)]
     bound = Counter(

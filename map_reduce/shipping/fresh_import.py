@@ -1,7 +1,8 @@
-"""Finds out what an import makes of some variables, by importing in a new process.
+"""Determines the initial values of module variables by importing the modules in a new process.
 
-Nothing in the script shows whether a list or a dict was changed in place after its import. A worker
-could tell, but keys of the cache are made before any worker runs, and often none does.
+The script cannot detect on its own whether a list or dict was mutated after the import. A worker
+could detect it, but cache keys are computed before any worker runs, and often no worker runs at
+all.
 """
 
 from __future__ import annotations
@@ -31,10 +32,13 @@ answer_script()
 
 
 def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
-    """Return the result of a function that imports modules. If it fails, warn and return None."""
+    """Call ``function``, which imports ``modules``, in a new process. On failure, warn and return
+    None."""
     specs = (getattr(sys.modules.get(name), "__spec__", None) for name in modules)
     if any(getattr(spec, "_initializing", False) for spec in specs):
-        reason = "its import starts this run"  # and would start it in the new process too
+        # The module is still being imported, so importing it in the new process would start the
+        # same run again.
+        reason = "its import starts this run"
     else:
         try:
             refuse_frozen_program()
@@ -64,11 +68,13 @@ def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
 
 
 def answer_script() -> None:
-    """Call the function on the standard input, and write its result to the standard output."""
+    """Unpickle a function from stdin, call it, and write its pickled result to stdout."""
     function = pickle.load(sys.stdin.buffer)
     output = os.dup(1)
     os.dup2(2, 1)
-    PROCESS.is_worker = True  # so a ServerInterface at the top of a module starts no node
+    # This prevents a module-level ServerInterface from starting a node.
+    PROCESS.is_worker = True
     with open(output, "w", encoding="ascii") as file:
         file.write(f"\n{pickle.dumps(function()).hex()}")
-    os._exit(0)  # the import may have started threads
+    # Exit without waiting for any threads that the import started.
+    os._exit(0)

@@ -1,7 +1,8 @@
-"""Finds functions whose code shows that one call changes something for the next.
+"""Detects stateful functions, in which one call changes a variable that later calls see.
 
-Such a function notices which items meet in a process, and what was imported before its first call.
-Only the user's own code is read, so state in a file or in an installed package is not found.
+Such a function's results can depend on which items are processed in the same process, and on what
+was imported before its first call. Only the user's own code is analyzed, so state in files or in
+installed packages is not detected.
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ from map_reduce.shipping.used_names import iter_scopes
 from map_reduce.util.bytecode import NameUse, find_dotted_names, find_rebound_names, inner_code
 
 PER_WORKER_MODULE = "map_reduce.workers.per_worker"
-"""It is not imported here, since most scripts do not need it."""
+"""Name of the module that defines ``per_worker``. Most scripts never need to import it."""
 
 
 def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
-    """Whether a function of a plan or a job, or one that it names, changes an outer variable.
+    """Return whether a plan's or job's functions, or their callees, modify a non-local variable.
 
     Args:
-        counts_per_worker: whether a ``per_worker`` function is state too. Its value belongs to one
-            process, but says nothing about imports.
+        counts_per_worker: whether a ``per_worker`` function also counts as state. Its value is
+            specific to one process, but implies nothing about imports.
     """
     waiting: list[Any] = [work]
-    seen: dict[object, Any] = {}  # the values stay alive, so that no others get their ids
+    # The values are kept alive so that their ids cannot be reused.
+    seen: dict[object, Any] = {}
     while waiting:
         value = waiting.pop()
         is_method = type(value) is MethodType
@@ -52,7 +54,10 @@ def keeps_state(work: object, *, counts_per_worker: bool = False) -> bool:
 
 
 def _can_call_per_worker(value: Any) -> bool:
-    """All globals of a function count, since it can reach them through a class or a container."""
+    """Return whether a value is a ``per_worker`` function, or a function that might call one.
+
+    All of a function's globals count, since it can reach them through a class or a container.
+    """
     near = [*value.__globals__.values()] if type(value) is FunctionType else [value]
     return any(type(one).__module__ == PER_WORKER_MODULE for one in near)
 
@@ -62,7 +67,7 @@ def _is_own(definition: FunctionType | type) -> bool:
 
 
 def _list_wrapped(value: Any) -> list[Any]:
-    """Return the parts of a value that can be functions which run in its place."""
+    """Return the objects inside a wrapper that might be functions to which it delegates."""
     kind = type(value)
     if _is_own(kind):
         return [_look_up(value, "__call__")]
@@ -76,12 +81,13 @@ def _list_wrapped(value: Any) -> list[Any]:
 
 
 def _list_variables(function: FunctionType, owner: object) -> dict[str, Any]:
-    """Return the values that all calls share, besides globals: cells, defaults and ``self``."""
+    """Return the non-global values shared by all calls: closure cells, defaults and ``self``."""
     code = function.__code__
     arguments = code.co_varnames[: code.co_argcount]
     variables = dict(zip(arguments[::-1], (function.__defaults__ or ())[::-1], strict=False))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        variables[name] = next(iter(gc.get_referents(cell)), None)  # it can be empty
+        # Unlike cell_contents, this does not raise if the cell is empty.
+        variables[name] = next(iter(gc.get_referents(cell)), None)
     if owner is not None and arguments:
         variables[arguments[0]] = owner
     return variables
@@ -90,7 +96,10 @@ def _list_variables(function: FunctionType, owner: object) -> dict[str, Any]:
 def _changes_variable(
     code: CodeType, globals_: Mapping[str, Any], variables: dict[str, Any], called: list[Any]
 ) -> bool:
-    """Whether the code itself changes one. ``called`` gets the functions that it names."""
+    """Return whether the code directly modifies a non-local variable.
+
+    The callables that the code refers to are appended to ``called``.
+    """
     if find_rebound_names(code) & {*globals_, *code.co_freevars}:
         return True
     for scope, outer in iter_scopes([({**globals_, **variables}, code)]):
@@ -111,7 +120,8 @@ def _changes_variable(
 
 
 def _look_up(value: Any, name: str) -> Any:
-    """Return an attribute, or None, without running any code of its owner."""
+    """Look up an attribute without running any of the object's code. Return None if it is
+    missing."""
     found = getattr_static(value, name, None)
     is_method = type(found) is FunctionType and found is getattr_static(type(value), name, None)
     return MethodType(found, value) if is_method else found

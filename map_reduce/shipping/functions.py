@@ -1,4 +1,4 @@
-"""Pickles the functions of a job, and explains the failure if that is impossible."""
+"""Pickles a job's functions, and produces a helpful error if they cannot be pickled."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 from map_reduce.util.bytecode import is_same_function
 
 FUNCTIONS_BYTES_MAX = 4 << 30
-"""Largest size of the functions, which the script holds in memory while it submits them."""
+"""Maximum pickled size of a job's functions. The script holds them in memory during submission."""
 
 
 def pickle_functions(
@@ -35,20 +35,19 @@ def pickle_functions(
     converters: Mapping[int, Any] | None = None,
     separate: SeparateBuffers | None = None,
 ) -> bytes:
-    """Return the job's pickled :class:`JobFunctions`, with all that they need of the user's
-    modules.
+    """Pickle a job's :class:`JobFunctions` with everything they need from the user's modules.
 
     Args:
-        private: only this user's own workers on this machine see the pickle, so it can contain all
-            environment variables, secrets included.
-        chained: the input is in the cluster already, as the results of a job or as a dataset.
-        used: the modules that the job uses are added to it.
-        converters: the functions in ``types=`` of its inputs.
-        separate: receives the buffers, which are then not part of the result.
+        private: whether only this user's own workers on this machine will see the pickle. If so, it
+            can contain all environment variables, including secrets.
+        chained: whether the input is already in the cluster, as a job's results or as a dataset.
+        used: collects the modules that the job uses.
+        converters: the functions from the ``types=`` argument of the job's inputs.
+        separate: collects the out-of-band buffers, which are then omitted from the result.
 
     Raises:
-        FunctionError: a function does not pickle; the message names the object and the path to it.
-            Or the functions are too large.
+        FunctionError: the functions are too large, or one of them cannot be pickled. In the latter
+            case, the message names the offending object and the path to it.
     """
     return _pickle_or_explain(
         functions_of(job)._replace(converters=converters),
@@ -65,9 +64,11 @@ def pickle_functions(
 
 
 def gather_functions(job: Job, converters: Mapping[int, Any] | None = None) -> JobFunctions:
-    """Return the job's own functions, for attempts that run in this process."""
-    markers.register_members(sys.modules["__main__"])  # items can contain them
-    if not job.options.cache:  # its fingerprints register exactly those that workers would know
+    """Return the job's original, unpickled function objects, for attempts in this process."""
+    # Input items can contain the script's markers.
+    markers.register_members(sys.modules["__main__"])
+    # With the cache, fingerprinting registers exactly the markers that workers would know.
+    if not job.options.cache:
         registrar = markers.MarkerRegistrar()
         for module in list_own_modules():
             for _, value in markers.iter_members(module):
@@ -76,8 +77,10 @@ def gather_functions(job: Job, converters: Mapping[int, Any] | None = None) -> J
 
 
 def pickle_functions_by_value(job: Job) -> bytes:
-    """Return the same, for this process: each unpickling gives functions that share no global with
-    others."""
+    """Pickle a job's functions by value, for use in this process.
+
+    Each unpickled copy has its own global variables.
+    """
     return _pickle_or_explain(functions_of(job), pickle_by_value)
 
 
@@ -111,7 +114,7 @@ def _pickle_or_explain(functions: JobFunctions, dumps: Callable[[Any], bytes]) -
 
 
 def functions_of(job: Job) -> JobFunctions:
-    """Return what workers need of a job."""
+    """Return the job's functions, which are the part of the job that workers need."""
     return JobFunctions(*(getattr(job, role) for role in JobFunctions._fields[:-1]))
 
 
@@ -123,11 +126,11 @@ def mark_sums(functions: JobFunctions) -> JobFunctions:
 
 
 def recognise_sum(function: Any) -> Any:
-    """Return the function; as a PlainSum if it is ``def f(key, values): return sum(values)``, with
-    any names.
+    """Wrap a function in ``PlainSum`` if it is ``def f(key, values): return sum(values)``.
 
-    Its bytecode must be identical to the template's, and ``sum`` must be the built-in one. A
-    function that does the same in another way is not recognised.
+    Other functions are returned unchanged. The names do not matter, but the bytecode must be
+    identical to the template's, and ``sum`` must be the built-in. An equivalent function that is
+    written differently is not recognised.
     """
     if type(function) is not types.FunctionType or function.__globals__.get("sum", sum) is not sum:
         return function

@@ -1,5 +1,4 @@
-"""Determines which installed packages a job uses, which of them can be preloaded, and which of
-their modules each worker imports."""
+"""Determines which installed packages a job uses, and which modules workers preload or import."""
 
 from __future__ import annotations
 
@@ -30,15 +29,18 @@ PRELOADABLE_MODULES = frozenset(
     torch
     """.split()  # noqa: SIM905  a list would take a line for each name
 )
-"""The only modules that are imported before a worker has its job: they are slow to import, and
-known to be fork-safe. Submodules are listed by name, because others import unrelated packages, as
-``torch.utils.tensorboard`` does. ``tests/workers/test_preloadable_modules.py`` tests each entry."""
+"""Modules that may be imported before a worker receives its job.
+
+They are slow to import and known to be fork-safe. Submodules are listed explicitly because some,
+such as ``torch.utils.tensorboard``, import unrelated packages.
+``tests/workers/test_preloadable_modules.py`` tests each entry.
+"""
 
 LARGE_PACKAGE_MODULES = 20
-"""A package is large if it is preloadable, or if this many of its modules are loaded."""
+"""Number of loaded modules from which a package counts as large. Preloadable ones always do."""
 
 _THREADED_PACKAGES = frozenset({"polars", "duckdb"})
-"""Their import starts threads, so a function must be able to configure them before it."""
+"""Packages that start threads on import, so user code must be able to configure them first."""
 
 _ALWAYS_IMPORTED = sys.stdlib_module_names | DEPENDENCIES | {THIS_LIBRARY, "cffi", "_cffi_backend"}
 
@@ -46,14 +48,16 @@ _IN_EVERY_JOB = sys.stdlib_module_names | MAIN_NAMES | {THIS_LIBRARY, "cloudpick
 
 
 def select_packages(modules: Iterable[str], is_sent: Callable[[str], bool]) -> set[str]:
-    """Return the top-level names of those modules that nodes must have installed."""
+    """Return the top-level packages of these modules that must be installed on the nodes."""
     roots = {name.partition(".")[0] for name in modules} - _IN_EVERY_JOB
     return {root for root in roots if not (is_sent(root) or is_user_module(sys.modules.get(root)))}
 
 
 def digest_of_imports() -> bytes:
-    """Return a digest of the installed packages that the script has imported, and of what else the
-    result of importing them depends on; b"" if none of them can be preloaded."""
+    """Return a digest of the script's imported packages and of the environment that affects them.
+
+    Returns ``b""`` if none of the packages can be preloaded.
+    """
     if not select_preloadable(PRELOADABLE_MODULES):
         return b""
     others = {name.partition(".")[0] for name in [*sys.modules]} - _ALWAYS_IMPORTED
@@ -64,11 +68,11 @@ def digest_of_imports() -> bytes:
 
 
 def find_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -> set[str]:
-    """Return the packages that pickled functions and their modules name.
+    """Return the installed packages that the pickled functions and their modules refer to.
 
     Args:
-        installed, own: as in ``UsedModules``. The first also has the packages that only other
-            functions of these modules import, for which the job must not wait.
+        installed, own: see ``UsedModules``. ``installed`` also contains packages that are imported
+            only by other functions of these modules, and the job must not wait for those imports.
     """
     roots = {root for root in installed if root.encode() in functions}
     for name in own & sys.modules.keys():
@@ -77,8 +81,11 @@ def find_packages_of_job(functions: bytes, installed: set[str], own: set[str]) -
 
 
 def list_modules_for_workers(job_packages: set[str]) -> list[str]:
-    """Return the script's modules that a job can depend on without importing them: those of its
-    large installed packages, and of the script's plugins for these packages."""
+    """Return the loaded modules that a job might depend on without importing them itself.
+
+    These are the modules of the job's large installed packages, and of any plugins for those
+    packages that the script has imported.
+    """
     roots = {name.partition(".")[0] for name in job_packages} - _ALWAYS_IMPORTED - MAIN_NAMES
     if not roots:
         return []
@@ -93,7 +100,8 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
     needed = large & roots
     # Most packages import NumPy without extending it.
     hosts = needed - {"numpy"}
-    # A package that is larger than all of the job's together is too slow to import on suspicion.
+    # A package that is larger than all of the job's packages combined is too slow to import
+    # speculatively.
     size_max = sum(sizes[root] for root in needed)
     candidates = {root for root in large - needed - PRELOADABLE_MODULES if sizes[root] <= size_max}
     for name, root in loaded.items():
@@ -104,21 +112,22 @@ def list_modules_for_workers(job_packages: set[str]) -> list[str]:
 
 
 def _can_extend(module: types.ModuleType | None, hosts: set[str]) -> bool:
-    """Whether a module imports one of these packages, or registers a codec."""
+    """Return whether a module imports one of the ``hosts`` packages or registers a codec."""
     named = _find_named_packages(module)
     lines = linecache.getlines(getattr(module, "__file__", None) or "") if "codecs" in named else []
     return bool(hosts & named) or any("codecs.register(" in line for line in lines)
 
 
 def list_packages_of_script() -> list[str]:
-    """Return the preloadable packages whose modules, functions or classes the script names."""
+    """Return the preloadable packages whose modules, functions or classes the script refers to."""
     return select_preloadable(_find_packages_of_script())
 
 
 def _find_packages_of_script() -> set[str]:
     main = sys.modules.get("__main__")
     if main is None or _is_installed_program(main):
-        return set()  # a tool has started it, such as pytest
+        # The main module is a tool such as pytest, not the user's script.
+        return set()
     return _find_named_packages(main)
 
 
@@ -133,14 +142,14 @@ def _find_named_packages(module: types.ModuleType | None) -> set[str]:
 
 
 def select_preloadable(names: Iterable[str]) -> list[str]:
-    """Return the preloadable modules among these that the script has imported from an installed
-    package."""
+    """Return the given modules that are preloadable and already imported from installed
+    packages."""
     imported = PRELOADABLE_MODULES.intersection(names) & sys.modules.keys()
     return sorted(name for name in imported if not is_user_module(sys.modules[name]))
 
 
 def _is_installed_program(main: types.ModuleType) -> bool:
-    """Whether it is a module of an installed package, or a command beside the interpreter."""
+    """Return whether ``__main__`` belongs to an installed package or is a console script."""
     if (spec := getattr(main, "__spec__", None)) is not None and spec.parent:
         return not is_user_module(sys.modules.get(spec.parent.partition(".")[0]))
     return os.path.dirname(getattr(main, "__file__", None) or "") == os.path.dirname(sys.executable)

@@ -1,10 +1,11 @@
-"""Pickles the data that passes between the script and its jobs: items go out, results come back.
+"""Pickles the input items that the script sends to jobs, and unpickles their results.
 
-Jobs and programs without these modules can also read items and results, so classes in them are sent
-with their definitions (``map_reduce/pickling``).
+Items and results may be read by jobs and programs that do not have the user's modules, so their
+classes are sent by value (``map_reduce/pickling``).
 
-Both ends know a class that was sent by value by an identifier. So instances that come back are of
-the client's own class (:func:`unpickle`), and ``isinstance`` and ``is`` hold.
+A class that is sent by value has the same identifier in every process. Returned instances therefore
+belong to the client's original class (:func:`unpickle`), and ``isinstance`` and ``is`` work as
+expected.
 """
 
 from __future__ import annotations
@@ -31,8 +32,11 @@ _CLASS_FACTORIES = (
 
 
 class _MarkingPickler(ValuePickler):
-    """Pickles by value, and keeps the identity of markers. Those with mutable attributes are
-    copied, because the functions run in this process and must not change the script's objects."""
+    """A pickler that pickles by value but preserves the identity of markers (sentinel objects).
+
+    Markers with mutable attributes are copied, because the functions run in this process and must
+    not modify the script's objects.
+    """
 
     def __init__(self, file: Any, protocol: int = PROTOCOL) -> None:
         super().__init__(file, protocol)
@@ -46,7 +50,8 @@ class _MarkingPickler(ValuePickler):
 
 
 def pickle_by_value(value: Any) -> bytes:
-    """Pickle all of the user's objects by value, for functions that run in this process."""
+    """Pickle a value with all user-defined objects by value, for functions that run in this
+    process."""
     return dump_bytes(value, _MarkingPickler)
 
 
@@ -55,12 +60,13 @@ def _pickle_data(value: Any) -> bytes:
 
 
 def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False) -> bytes:
-    """Return the pickled list of items or, if ``keyed``, of (key, value) pairs.
+    """Pickle a list of items or, if ``keyed`` is true, of (key, value) pairs.
 
-    ``first_index``: number of the first item, for messages.
+    ``first_index`` is the index of the first item, and is used in error messages.
 
     Raises:
-        InputTypeError: an item does not pickle; the message has its number or key, and the object.
+        InputTypeError: an item cannot be pickled. The message gives its index or key, and names the
+            offending object.
     """
     try:
         if isinstance(items, DataFrameRows):
@@ -84,10 +90,10 @@ def pickle_items(items: Sequence[Any], first_index: int = 0, keyed: bool = False
 
 
 def unpickle(data: bytes) -> Any:
-    """Unpickle results, with instances of the classes that this process already has.
+    """Unpickle results, reusing the classes that already exist in this process.
 
-    It recognises definitions of classes that came from here, and leaves these classes unchanged:
-    ``pickle.loads`` would overwrite their attributes with those of the copy.
+    Class definitions that originated here are recognised, and the existing classes are left
+    unchanged. ``pickle.loads`` would overwrite their attributes with the copy's.
 
     Raises:
         Exception: any exception that the user's unpickling code raises.
@@ -96,8 +102,12 @@ def unpickle(data: bytes) -> Any:
 
 
 def unpickle_next(file: BinaryIO, replaced: tuple[Any, Any] | None = None) -> Any:
-    """Return the value of the file's next pickle, as :func:`unpickle`. Raises EOFError at its
-    end. ``replaced`` is a function that the pickle can name, and the one to call instead."""
+    """Load the next pickle from a file, like :func:`unpickle`. Raise EOFError at the end of the
+    file.
+
+    ``replaced`` is a pair of a function that the pickle may refer to and a substitute to call
+    instead.
+    """
     return _ClassPreservingUnpickler(file, replaced).load()
 
 
@@ -114,7 +124,7 @@ def _labelled_parts(
 
 
 class _ClassPreservingUnpickler(pickle.Unpickler):
-    """Leaves the classes that this process already has unchanged."""
+    """An unpickler that reuses this process's existing classes without modifying them."""
 
     def __init__(self, file: BinaryIO, replaced: tuple[Any, Any] | None = None) -> None:
         super().__init__(file)
@@ -137,7 +147,9 @@ class _ClassPreservingUnpickler(pickle.Unpickler):
         known: type | None = cloudpickle_internals.find_tracked(aliases.resolve(arguments[-2]))
         if known is None:
             return make(*arguments)  # type: ignore[no-any-return]
-        self._known.add(known)  # another one would register with its installed base classes
+        # Reuse the class, because a duplicate would register itself with its installed base
+        # classes.
+        self._known.add(known)
         return known
 
     def _fill(self, fill: Any, cls: type, state: Any) -> type:

@@ -1,11 +1,11 @@
-"""Separates large values from the code bundles of a ``Pool``, so that its functions can share them.
+"""Separates large values from a ``Pool``'s code bundles, so that its functions can share them.
 
-A pool has one bundle for each function, and sends identical buffers only once
-(``client/executors/pool_pickling.py``). The memory of an array is a buffer already. A large global
-of the script that consists of built-in types becomes one by being pickled separately.
+A pool has one bundle per function, and sends identical buffers only once
+(``client/executors/pool_pickling.py``). An array's memory is already a buffer. A large global of
+the script that consists of built-in types is turned into a buffer by pickling it separately.
 
-Separate pickles cannot refer to the same object. If such a global shares an object with anything
-else in the bundle, the bundle is therefore built again as a single pickle.
+Separate pickles cannot share objects. If such a global shares an object with anything else in the
+bundle, the bundle is therefore rebuilt as a single pickle.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 from map_reduce.pickling.constants import PROTOCOL
 
 GLOBAL_BYTES_MIN = 1 << 20
-"""A global with a smaller pickle stays in the bundle."""
+"""Minimum pickled size at which a global variable is separated from the bundle."""
 
 _CONTAINERS = frozenset(
     (list, tuple, set, frozenset, dict, bytearray, deque, defaultdict, Counter, OrderedDict)
@@ -33,11 +33,11 @@ _PLAIN_TYPES = _CONTAINERS | {str, bytes, int, float}
 
 @dataclass
 class SeparateBuffers:
-    """Receives the buffers of a bundle, which are otherwise appended to its pickle.
+    """Collects a bundle's out-of-band buffers, which would otherwise be appended to its pickle.
 
     Attributes:
-        first: as in ``buffers.pack``.
-        pickles: the buffers that are pickled globals.
+        first: index of the first buffer of the outer pickle; see ``buffers.pack``.
+        pickles: the buffers that contain pickled global variables.
     """
 
     buffers: Sequence[memoryview] = ()
@@ -46,7 +46,7 @@ class SeparateBuffers:
 
 
 class _BuiltinTypesPickler(pickle.Pickler):
-    """Rejects every object that a bundle would have to inspect, such as a function or a class."""
+    """A pickler for plain data only. It rejects functions, classes and other custom objects."""
 
     def reducer_override(self, value: Any) -> Any:
         if type(value) in _CONTAINERS or (type(value) is type and value in _PLAIN_TYPES):
@@ -55,7 +55,7 @@ class _BuiltinTypesPickler(pickle.Pickler):
 
 
 def pickle_large_global(value: Any, file: io.BytesIO) -> bytes | None:
-    """Return the pickle of a large value that consists of built-in types; None for other values."""
+    """Pickle a large value that consists only of built-in types. Return None for other values."""
     try:
         _BuiltinTypesPickler(file, PROTOCOL).dump(value)
     except (pickle.PicklingError, RecursionError):
@@ -64,7 +64,10 @@ def pickle_large_global(value: Any, file: io.BytesIO) -> bytes | None:
 
 
 def iter_objects(value: Any) -> Iterator[Any]:
-    """Yield the objects in such a value whose identity pickle preserves. Strings can repeat."""
+    """Yield the objects within plain data whose identity pickle preserves.
+
+    The same string can be yielded more than once.
+    """
     visited: set[int] = set()
     level = [value]
     while level:
@@ -72,7 +75,8 @@ def iter_objects(value: Any) -> Iterator[Any]:
         for part in level:
             kind = type(part)
             if kind is str or kind is bytes:
-                # Shorter strings are singletons in every process, and so is the empty tuple.
+                # Strings of at most one character are singletons in every process, as is the empty
+                # tuple.
                 if len(part) > 1:
                     yield part
             elif kind in _CONTAINERS and (part or kind is not tuple) and id(part) not in visited:

@@ -1,4 +1,9 @@
-"""Records the whole state of the user's modules as a graph (``pickling/state.py``)."""
+"""Takes a snapshot of the state of the user's modules, as a graph of objects.
+
+``pickling/state.py`` defines the format. Modules, classes, functions and small containers become
+nodes of the graph. Other objects, and the contents of large containers, become *pieces*: pickles
+that can refer to nodes and to objects in earlier pieces.
+"""
 
 from __future__ import annotations
 
@@ -42,17 +47,21 @@ from map_reduce.shipping.used_names import names_and_strings_in
 from map_reduce.util.bytecode import find_filled_on_demand
 
 ENTRIES_MAX = 100
-"""The entries of a larger container are pickled together, which is faster than a node for each."""
+"""Maximum number of entries in a container whose entries get individual graph nodes.
+
+Larger containers are pickled as a whole, which is faster.
+"""
 LEVELS_MAX = 6
+"""Maximum nesting depth of a container whose entries get individual graph nodes."""
 NODES_MAX = 5000
-"""Containers are also pickled if they are nested more deeply, or after this many others."""
+"""Maximum number of nested containers to expand into graph nodes. The rest are pickled whole."""
 TABLE_ENTRIES = 10_000
-"""A larger container is searched for shared objects only if a function can get to it by name."""
+"""Length above which a container is searched for shared objects only if a function can reach it."""
 ATOM_BYTES_MAX = 4096
 LARGE_BYTES = 16 << 20
-"""Of a larger value that no function names, only a digest is sent."""
+"""Size above which only a digest is sent for a value that no function refers to by name."""
 REPLACED_BYTES_MIN = 16 << 20
-"""If an import makes larger arrays again in a worker, the shared ones replace them."""
+"""Minimum size at which shared arrays replace the copies that a worker's own import creates."""
 
 _PLAIN_CLASSES = (types.SimpleNamespace, functools.singledispatchmethod)
 
@@ -65,31 +74,31 @@ class DependencyCollector(Protocol):
     """Collects the modules and the code on which the recorded objects depend."""
 
     def pickler(self, file: Any) -> ArrayPickler:
-        """Return a pickler that notes the modules that it refers to."""
+        """Return a pickler that records the modules its pickles refer to."""
 
     def add_buffers(self, buffers: Sequence[memoryview], /) -> Sequence[int]:
-        """Send the buffers of a pickle, and return their numbers."""
+        """Add a pickle's out-of-band buffers to the bundle, and return their indexes."""
 
     def add_source(self, name: str) -> bool:
-        """Send a module, and return whether workers make it from its source."""
+        """Add a module to the bundle, and return whether workers rebuild it from source."""
 
     def add_code(self, code: types.CodeType, namespace: dict[str, Any]) -> None:
-        """Note what the code needs when it runs."""
+        """Record the modules that a code object needs at run time."""
 
     def global_value(self, value: Any) -> Any:
-        """Return the object that is sent for a global variable with this value."""
+        """Return the object to send in place of a global variable's value."""
 
 
 class _Location(NamedTuple):
-    """Where an object was found first."""
+    """The path by which an object was first reached from a module."""
 
     name: str
     variable: str
-    """The last name of a variable or attribute in ``name``."""
+    """The last variable or attribute name in the path."""
     level: int = 0
-    """The number of containers and instances around the object."""
+    """Number of containers and instances that enclose the object."""
     installed_level: int = 0
-    """The number of those that are instances of installed classes."""
+    """Number of enclosing objects that are instances of classes from installed packages."""
 
 
 class _OpenPiece(NamedTuple):
@@ -101,10 +110,10 @@ class _OpenPiece(NamedTuple):
 
 
 class Snapshot:
-    """The graph of the modules that were added.
+    """An object graph of the state of the user's modules, built up with :meth:`add`.
 
     Args:
-        assigned: the module attributes to which the script's code assigns, such as "db.connection".
+        assigned: the module attributes that the script's code assigns to, such as "db.connection".
     """
 
     def __init__(self, collector: DependencyCollector, bytes_max: int, assigned: set[str]) -> None:
@@ -113,9 +122,11 @@ class Snapshot:
         self._assigned = assigned
         self._installed = state.installed_globals()
         self._nodes: list[ObjectNode] = []
-        self._values: list[Any] = []  # kept alive, so that no other object gets their id
+        # The values are kept alive so that their ids cannot be reused.
+        self._values: list[Any] = []
         self._numbers: dict[int, int] = {}
-        self._known: dict[int, int | PieceReference] = {}  # the objects that pieces can refer to
+        # References to the objects that pickles can point to instead of copying, by id.
+        self._known: dict[int, int | PieceReference] = {}
         self._new: deque[tuple[int, _Location]] = deque()
         self._to_pickle: deque[tuple[int, _Location]] = deque()
         self._tables: dict[int, _Location] = {}
@@ -124,11 +135,12 @@ class Snapshot:
         self._containers = 0
 
     def add(self, modules: Iterable[types.ModuleType]) -> None:
-        """Add modules, and everything that they refer to."""
+        """Add modules and all objects that are reachable from them."""
         for module in modules:
             self._part(module, _Location(module.__name__, ""))
         while self._new or self._to_pickle:
-            # Pieces come last, so that they refer to nodes instead of containing their objects.
+            # Create all nodes before pickling anything, so that the pickles refer to the nodes
+            # instead of containing copies of their objects.
             describe = self._describe if self._new else self._pickle
             number, location = (self._new or self._to_pickle).popleft()
             try:
@@ -144,9 +156,9 @@ class Snapshot:
             )
 
     def add_tables(self, reached: set[int]) -> bool:
-        """Pickle the large containers that have waited, and return whether there were any.
+        """Pickle the large containers that were deferred, and return whether there were any.
 
-        Those that the functions can get to come first, because they can lead to further ones.
+        Containers that the functions can reach come first, because they can make others reachable.
         """
         numbers = sorted(reached & self._tables.keys()) or [*self._tables]
         for number in numbers:
@@ -172,8 +184,10 @@ class Snapshot:
         return True
 
     def reference_to(self, value: Any) -> int | PieceReference | None:
-        """Return how the functions of the job refer to an object of the graph; None for other
-        objects, and for those that pickle finds by name."""
+        """Return the reference by which the job's functions refer to an object in the graph.
+
+        Returns None if the object is not in the graph, or if pickle can find it by name.
+        """
         reference = self._known.get(id(value))
         kind = type(value)
         if reference is None or issubclass(kind, types.ModuleType | enum.Enum):
@@ -184,7 +198,7 @@ class Snapshot:
         return reference
 
     def reached(self, names: set[str]) -> tuple[set[str], set[int]]:
-        """Return the names and the nodes that code with these names can get to."""
+        """Return the names and graph nodes that are reachable from code that uses these names."""
         names = {*names}
         variables: dict[Any, list[Any]] = defaultdict(list)
         for node in self._nodes:
@@ -219,8 +233,11 @@ class Snapshot:
         return names, {part[0] for part in seen - {KEEP}}
 
     def stale_caches(self, reached: set[int]) -> Iterator[tuple[str, str]]:
-        """Yield the functions with cached results that use a variable which the script sets, each
-        with this variable. The results can be from before the change."""
+        """Yield (function, variable) for each ``lru_cache`` function whose results may be stale.
+
+        Such a function has cached results and uses a variable that the script assigns to, so the
+        results may predate the assignment.
+        """
         for value in map(self._values.__getitem__, sorted(reached)):
             if type(value) is functools._lru_cache_wrapper and value.cache_info().currsize:
                 function = introspection.unwrap(value)
@@ -233,14 +250,14 @@ class Snapshot:
                             yield f"{module}.{function.__qualname__}", variable
 
     def finish(self, reached: set[int], spare_bytes: int) -> state.ModulesState:
-        """Return the graph.
+        """Serialize the graph and return it.
 
         Args:
-            reached: the nodes that are sent whatever their size.
-            spare_bytes: the size up to which the piece of any other node is sent.
+            reached: the nodes that are sent regardless of their size.
+            spare_bytes: the maximum pickle size at which any other node's data is sent.
 
         Raises:
-            TooLarge: the reached nodes are larger than the limit.
+            TooLarge: the reachable nodes exceed the size limit.
         """
         needed = {piece for at in reached if (piece := self._nodes[at].piece) is not None}
         left = self._bytes_max - sum(self._writers[number].size for number in needed)
@@ -274,11 +291,11 @@ class Snapshot:
         return state.ModulesState([*self._final_nodes(reached)], pieces)
 
     def _final_nodes(self, reached: set[int]) -> Iterator[ObjectNode]:
-        """Yield the nodes, and say which objects of installed classes can be changed in place.
+        """Yield the nodes, marking which instances of installed classes can be updated in place.
 
-        A package that makes the user's classes, such as an ORM, links its objects with these
-        classes in ways that copies do not repeat. Such an object stays as the import makes it,
-        unless the functions can get to it by name.
+        A package that manages the user's classes, such as an ORM, links its objects to those
+        classes in ways that a copy does not reproduce. Such objects keep the value that the import
+        gave them, unless the functions can reach them by name.
         """
         pairs = [*zip(self._nodes, self._values, strict=True)]
         classes = (value for node, value in pairs if node.form == state.CLASS)
@@ -337,7 +354,8 @@ class Snapshot:
         return node._replace(parts=self._parts(form, value, location))
 
     def _installed_name(self, value: Any) -> tuple[str, str] | None:
-        """Return the module and name of an object that workers get from an installed module."""
+        """Return the module and name of an object that workers can import from an installed
+        module."""
         kind = type(value)
         if issubclass(kind, types.ModuleType):
             is_named = sys.modules.get(value.__name__) is value and not is_user_module(value)
@@ -356,7 +374,8 @@ class Snapshot:
 
     def _choose_form(self, value: Any) -> int:
         kind: Any = type(value)
-        if id(value) in self._known:  # it is inside a piece
+        # The object is already contained in an earlier pickle.
+        if id(value) in self._known:
             return state.PICKLED
         if issubclass(kind, types.ModuleType):
             is_listed = sys.modules.get(value.__name__) is value
@@ -399,7 +418,8 @@ class Snapshot:
         owner = owning_module(function.__globals__)
         if owner is None or function.__module__ in MAIN_NAMES or replaced_original(function):
             return state.PICKLED
-        if not is_user_module(owner):  # a decorator of an installed package has made it
+        # The function was created by a decorator from an installed package.
+        if not is_user_module(owner):
             return state.FUNCTION
         if not self._is_imported(owner):
             return state.PICKLED
@@ -485,7 +505,8 @@ class Snapshot:
                 state.INSTANCE, location.name, detail, self._parts(state.INSTANCE, value, inner)
             )
         if location.name in self._assigned and len(fingerprint) == 1:
-            fingerprint = ()  # nothing shows that the import makes an equal one
+            # There is no way to verify that the import creates an equal object.
+            fingerprint = ()
         is_optional = location.installed_level > 0 or location.variable in self._lazy_variables()
         return ObjectNode(state.UNSENT, location.name, (fingerprint, reason, is_optional))
 
@@ -514,8 +535,10 @@ class Snapshot:
         return number
 
     def _lazy_variables(self) -> set[str]:
-        """Return the variables that the modules fill when they are first needed. Workers can make
-        such a value themselves, so it is no error if it cannot be sent."""
+        """Return the names of the variables that the modules initialize lazily.
+
+        Workers can create such values themselves, so failing to send one is not an error.
+        """
         codes = (
             value.__code__
             for node, value in zip(self._nodes, self._values, strict=True)
@@ -525,21 +548,23 @@ class Snapshot:
 
 
 def _can_replace_import(pickler: ArrayPickler, views: Counter[int]) -> bool:
-    """Whether a piece's arrays are large, and have no views, which would lose their link to them.
+    """Return whether a pickle's arrays are large and can replace a worker's imported copies.
+
+    Arrays with views cannot be replaced, because the views would lose their link to them.
 
     Args:
-        views: how many arrays of all pieces use each allocation.
+        views: the number of arrays, across all pickles, that use each memory allocation.
     """
     is_large = pickler.buffer_bytes >= REPLACED_BYTES_MIN
     return is_large and all(views[address] == 1 for address in pickler.allocations)
 
 
 def _no_persistent_id(value: Any) -> None:
-    """Return no persistent id."""
+    """A ``persistent_id`` hook that lets every object be pickled normally."""
 
 
 def _is_attributes_only(value: Any) -> bool:
-    """Whether the attributes of an object that does not pickle can be sent one by one."""
+    """Return whether an unpicklable object can be sent attribute by attribute."""
     kind: Any = type(value)
     is_of_python = kind.__module__.partition(".")[0] in _PROCESS_PACKAGES
     is_compiled = kind.__new__ is not object.__new__ and not hasattr(kind.__new__, "__code__")
@@ -547,7 +572,7 @@ def _is_attributes_only(value: Any) -> bool:
 
 
 def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
-    """Return a test for entries that Python or an installed package makes during the import."""
+    """Return a predicate for the entries that Python or an installed package creates on import."""
     if form == state.MODULE:
         return lambda name, value: (
             type(value) is LAZY_IMPORT

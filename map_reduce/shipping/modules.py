@@ -1,7 +1,7 @@
-"""Collects the sources of the user's modules that a job needs.
+"""Collects the source code of the user modules that a job needs.
 
-The imports of a module are read from its code, so nothing has to run. Modules that the script has
-not imported yet are found on the import path.
+A module's imports are extracted from its bytecode, so no code has to run. Modules that the script
+has not imported yet are looked up on the import path.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from map_reduce.util.bytecode import ImportStatement, find_imports, inner_code
 
 
 class _ModuleText(NamedTuple):
-    """A module as it is on disk."""
+    """A module's code and source text, as read from disk."""
 
     code: types.CodeType
     packed_code: bytes
     packed_text: bytes
     imports: tuple[ImportStatement, ...]
-    """All import statements, also those inside its functions."""
+    """All import statements in the module, including those inside functions."""
 
 
 class UsedModules:
@@ -41,9 +41,9 @@ class UsedModules:
 
     def __init__(self) -> None:
         self.installed: set[str] = set()
-        """Top-level modules that the nodes must have."""
+        """Top-level packages that must be installed on the nodes."""
         self.own: set[str] = set()
-        """The user's modules that are sent as source, and that workers run."""
+        """User modules that are sent as source code and executed by workers."""
 
 
 class ModuleSources:
@@ -51,17 +51,17 @@ class ModuleSources:
 
     def __init__(self) -> None:
         self.sourceless: dict[str, types.ModuleType] = {}
-        """Needed modules that cannot be made again from a source file."""
+        """Required modules that cannot be rebuilt from a source file."""
         self.imported: set[str] = set()
-        """Modules that other modules import."""
+        """Names of the modules that the collected modules import."""
         self.others: set[str] = set()
-        """Needed modules that are not the user's own, or that the script cannot find."""
+        """Required modules that are not user modules, or that the script cannot find."""
         self._found: dict[str, ModuleSource] = {}
         self._needed: deque[str] = deque()
         self._codes: list[types.CodeType] = []
 
     def require(self, name: str) -> None:
-        """Add a module, with the packages above it and everything that these import."""
+        """Add a module, its parent packages, and everything they import."""
         parts = name.split(".")
         self._needed.extend(".".join(parts[: count + 1]) for count in range(len(parts)))
         while self._needed:
@@ -74,16 +74,17 @@ class ModuleSources:
         return name in self._found
 
     def list_names(self) -> list[str]:
-        """Return the names of the modules with a source."""
+        """Return the names of the collected modules that have source code."""
         return [*self._found]
 
     def loaded(self) -> list[types.ModuleType]:
-        """Return the modules with a source that the script has imported, in its order."""
-        # A list of all items would make thousands of tuples, which start full garbage collections.
+        """Return the collected source modules that the script has imported, in import order."""
+        # Copy the dict instead of listing its items: thousands of new tuples would trigger full
+        # garbage collections.
         return [module for name, module in sys.modules.copy().items() if name in self._found]
 
     def require_imports(self, code: types.CodeType, package: str) -> Iterator[str]:
-        """Add the modules that a function imports when it runs, and yield their names."""
+        """Add the modules that a function imports at run time, and yield their names."""
         self._codes.append(code)
         for part in inner_code(code):
             for statement in find_imports(part):
@@ -92,8 +93,11 @@ class ModuleSources:
                     yield name
 
     def added_attributes(self) -> Iterator[tuple[AttributePath, Any]]:
-        """Yield what the code uses of things that something has added: to Python's own names, as
-        ``gettext.install`` does, and to data frames, as ``tqdm.pandas`` does."""
+        """Yield the monkeypatched built-ins and data frame methods that the collected code uses.
+
+        For example, ``gettext.install`` adds a built-in, and ``tqdm.pandas`` adds data frame
+        methods.
+        """
         kinds = [*frame_classes()]
         builtins = added_builtins()
         if not kinds and not builtins:
@@ -105,17 +109,17 @@ class ModuleSources:
         yield from added_frame_methods(names)
 
     def stream_paths(self) -> list[str]:
-        """Return the paths of standard streams, such as /dev/stdout, that the code names."""
+        """Return the standard stream paths, such as /dev/stdout, that appear in the code."""
         texts = " ".join(
             text for code in self._codes for text in names_and_strings_in(code) if "/" in text
         )
         return [path for path in STREAM_PATHS if path in texts]
 
     def collect(self, contents: Mapping[str, Mapping[str, bytes]]) -> list[ModuleSource]:
-        """Return all modules; those that the script has imported come first, in its order.
+        """Return all collected modules, starting with the already imported ones in import order.
 
         Args:
-            contents: of the modules without a source.
+            contents: the pickled globals of each sourceless module.
         """
         sourceless = [
             ModuleSource(
@@ -166,7 +170,8 @@ class ModuleSources:
             self._follow(module_text, name if folders else name.rpartition(".")[0])
             packed = module_text.packed_code, module_text.packed_text
         elif not folders:
-            self.sourceless[name] = module  # type: ignore[assignment]  # made at run time
+            # A module with neither a file nor folders was created at run time.
+            self.sourceless[name] = module  # type: ignore[assignment]
             return
         listed = None if folders is None else [os.path.abspath(folder) for folder in folders]
         self._found[name] = ModuleSource(name, file, listed, *packed, {}, module is not None)
@@ -178,8 +183,10 @@ class ModuleSources:
 
 
 def read_own_source(name: str) -> str | None:
-    """Return the text of a user's module, without importing it; "" if it has none, and None if this
-    is no module of the user."""
+    """Return a user module's source code without importing the module.
+
+    Returns ``""`` if it has no source, and None if it is not a user module.
+    """
     module = sys.modules.get(name)
     spec = _find_spec(name) if module is None else getattr(module, "__spec__", None)
     if not (is_user_module(module) or (module is None and spec and _is_own_spec(spec))):
@@ -189,8 +196,7 @@ def read_own_source(name: str) -> str | None:
 
 
 def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
-    """Return where a module would be imported from. Unlike ``importlib.util.find_spec``, this does
-    not import the packages above it."""
+    """Like ``importlib.util.find_spec``, but without importing the parent packages."""
     above, _, _ = name.rpartition(".")
     path = None
     if above:
@@ -210,14 +216,15 @@ def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
 def _is_own_spec(spec: importlib.machinery.ModuleSpec) -> bool:
     if spec.has_location:
         return spec.origin is not None and is_user_file(spec.name, spec.origin)
-    folders = spec.submodule_search_locations or ()  # none: a built-in module
+    # Built-in modules have no search locations.
+    folders = spec.submodule_search_locations or ()
     return bool(folders) and all(
         is_user_file(spec.name, os.path.join(folder, "__init__.py")) for folder in folders
     )
 
 
 def _file_stamp(file: str) -> tuple[int, int]:
-    """Return a stamp that changes with the file; for a module in an archive, with the archive."""
+    """Return a file's modification time and size, or those of the archive that contains it."""
     while True:
         try:
             status = os.stat(file)
@@ -230,13 +237,14 @@ def _file_stamp(file: str) -> tuple[int, int]:
 
 @functools.lru_cache(maxsize=1 << 13)
 def _read_module(name: str, loader: Any, stamp: tuple[int, int]) -> _ModuleText | None:
-    """Return the module's code and text; None if its loader does not provide them."""
+    """Return a module's code and source, or None if its loader cannot provide them."""
     if not hasattr(loader, "get_code") or not hasattr(loader, "get_source"):
         return None
     try:
         code, text = loader.get_code(name), loader.get_source(name)
     except (ImportError, OSError, SyntaxError, UnicodeDecodeError):
-        return None  # the file has changed since, or was always wrong: the import reports it
+        # The file has changed or was always invalid. Importing the module reports the error.
+        return None
     if code is None:
         return None
     imports = tuple(statement for part in inner_code(code) for statement in find_imports(part))
@@ -246,7 +254,7 @@ def _read_module(name: str, loader: Any, stamp: tuple[int, int]) -> _ModuleText 
 
 
 def _matches_source(module: types.ModuleType, code: types.CodeType) -> bool:
-    """Whether the functions of a module are still those in its file."""
+    """Return whether a loaded module's functions still match the code in its file."""
     written = {part for part in inner_code(code) if part is not code}
     namespace = vars(module)
     for value in [*namespace.values()]:

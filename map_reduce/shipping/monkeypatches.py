@@ -1,26 +1,26 @@
-"""Finds what the script has changed in installed packages.
+"""Finds the monkeypatches that the script has applied to installed packages.
 
-Nodes import installed packages, so they do not see what the script did to them::
+Nodes import installed packages themselves, so they would not see changes such as these::
 
     ImageFile.LOAD_TRUNCATED_IMAGES = True            sets an attribute
     nltk.data.path.append("corpora")                  changes a list
     yaml.SafeLoader.add_constructor("!at", place)     registers the user's own function
     requests.get = cached_get                         replaces a function
-    del textwrap.indent                               deletes one
-    setattr(json, name, 5)                            sets one whose name the code may not show
+    del textwrap.indent                               deletes an attribute
+    setattr(json, name, 5)                            sets an attribute with a computed name
     mimetypes.types_map[".log"] = "text/plain"        changes an item
-    table = mimetypes.types_map                       may change it through this variable
-    torch.set_default_dtype(torch.float64)            calls a function that does so
+    table = mimetypes.types_map                       allows changes through an alias
+    torch.set_default_dtype(torch.float64)            calls a function that makes a change
 
-The places of such changes are read from the script's code; their present values are sent. For the
-last kind, that is what ``get_default_dtype`` returns or, without such a function, the object
-whose method is called, or the globals that the code of the function names.
+The changed attributes are found by analyzing the script's code, and their current values are sent.
+In the last case, the value is the result of ``get_default_dtype``. If there is no such getter, it
+is the object whose method is called, or the globals that the called function refers to.
 
-The code of a function also shows which attributes it uses: those that the user's own objects have
-replaced, as ``unittest.mock.patch`` does, are sent as well.
+A function's code also shows which attributes it uses. Any of these that have been replaced by
+user-defined objects, for example with ``unittest.mock.patch``, are sent as well.
 
-This looks at ``type(value)`` only: ``isinstance`` makes lazy objects, such as Django's
-settings, do their work.
+This module inspects only ``type(value)``, because ``isinstance`` triggers the evaluation of lazy
+objects such as Django's settings.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ from map_reduce.util.user_warnings import warn
 _PROCESS_MODULES = frozenset(
     ("sys", "os", "posix", "builtins", "threading", "signal", "_thread", "multiprocessing", "gc")
 )
-"""Modules whose attributes describe one process. ``process_settings.py`` copies a few of them."""
+"""Modules with process-specific attributes. ``process_settings.py`` copies a few of those."""
 
 _PATCHABLE_PROCESS_MODULES = ("sys", "os")
-"""Those of them whose attributes scripts can replace, except the attributes of the interpreter."""
+"""Process-specific modules that scripts can patch, except for ``_INTERPRETER_ATTRIBUTES``."""
 
 _INTERPRETER_ATTRIBUTES = frozenset(
     (
@@ -95,7 +95,7 @@ MUTATING_METHODS = frozenset(
 _CONTAINERS = (list, dict, set)
 
 _SIGNALS = signals.available("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGUSR1", "SIGUSR2")
-"""Signals that functions can send to their own process, to limit their time."""
+"""Signals that user functions might send to their own process to implement timeouts."""
 
 _CONSTANTS = ("None", "True", "False", "Ellipsis", "NotImplemented", "IOError", "EnvironmentError")
 
@@ -108,14 +108,14 @@ _BUILTINS = {
         and getattr(value, "__name__", name) == name
     )
 }
-"""Those that Python has by itself."""
+"""Python's original built-ins, by name."""
 
 _REGISTRIES = {
     "copyreg": (("copyreg", "dispatch_table"),),
     "register_adapter": (("sqlite3", "adapters"),),
     "register_converter": (("sqlite3", "converters"),),
 }
-"""Functions that change a dict of their module, with these dicts."""
+"""Maps names that indicate a registration to the (module, attribute) of the affected dict."""
 
 _FRAME_CLASSES = {
     "pandas": ("DataFrame", "Series", "Index"),
@@ -126,7 +126,7 @@ _FRAME_CLASSES = {
 
 
 def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the places in installed packages that the script's code changes, and their values."""
+    """Yield (path, value) for each attribute of an installed package that the script changes."""
     main = sys.modules["__main__"]
     used = [(vars(main), code) for code in script_code(main)]
     codes = [*used, *imported_functions(main)]
@@ -161,7 +161,8 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
             )
         if not changes and SETUP_FUNCTION_NAME.match(path[-1]):
             yield from _changed_by_setup_call(globals_, path)
-        owner = path if changes else path[:-1]  # the last name can be a method's
+        # If the code only reads the path, its last name can be a method of the changed object.
+        owner = path if changes else path[:-1]
         resolved = _resolve_path(globals_, owner, use, imported) if owner else None
         if resolved is None:
             continue
@@ -179,7 +180,8 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
             yield place, DeferredCall(rebuild.register_implementations, (value, user_entries))
 
     names = {name for _, code in used for part in inner_code(code) for name in part.co_names}
-    if hasattr(sys, "ps1") and not notebook_cells(main):  # what was typed before is not known
+    # In a console, the history may be incomplete, so assume that anything was registered.
+    if hasattr(sys, "ps1") and not notebook_cells(main):
         names |= {"codecs", "register", "signal"} | _REGISTRIES.keys()
     if "codecs" in names and not names.isdisjoint(("register", "register_error")):
         yield ("codecs", "register"), DeferredCall(rebuild.register_codecs, _get_codecs())
@@ -195,21 +197,22 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
 
 
 def _imported_containers(codes: Iterable[types.CodeType]) -> dict[int, AttributePath]:
-    """Return where installed modules have the containers that code imports by name, by ``id``."""
+    """Map the id of each container imported with ``from … import`` to its module and name."""
     return {
         id(value): (statement.name, name)
         for code in codes
         for statement in find_imports(code)
         if type(module := sys.modules.get(statement.name)) is types.ModuleType
         for name in statement.names
-        if type(value := vars(module).get(name)) in _CONTAINERS  # getattr can import a package
+        # Use vars(), because getattr() can trigger a lazy import.
+        if type(value := vars(module).get(name)) in _CONTAINERS
     }
 
 
 def _changed_by_setup_call(
     names: Mapping[str, Any], path: AttributePath
 ) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield what this function of an installed module may have set."""
+    """Yield the values that calling an installed module's setup function might have changed."""
     resolved = _resolve_path(names, path, NameUse.READS, {})
     if resolved is None or resolved[0][0] in _SETTINGS_MODULES:
         return
@@ -221,7 +224,7 @@ def _changed_by_setup_call(
     if callable(get) and getter != inner[-1] and _only_reads(get):
         try:
             value = get()
-        except Exception:  # noqa: BLE001  it wants to know what to get
+        except Exception:  # noqa: BLE001  the getter may require arguments
             return
         yield (module, *inner), DeferredCall(rebuild.call_setter, (function, get, value))
     elif issubclass(type(function), types.MethodType):
@@ -250,15 +253,18 @@ def _module_aliases(texts: set[str]) -> dict[str, types.ModuleType | None]:
 
 
 def _only_reads(function: Any) -> bool:
-    """Whether it calls nothing else. So it does not open a connection or ask for a password."""
+    """Return whether a function makes no calls, and so cannot connect or prompt for a password."""
     if type(function) is types.FunctionType:
         return not has_calls(function.__code__)
     return type(function) is types.BuiltinFunctionType
 
 
 def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the containers that this function's code names, in its module and in others and their
-    classes, and those that such functions name which it calls."""
+    """Yield the containers that an installed function refers to, since it might modify them.
+
+    The containers can belong to the function's module, to other modules, or to classes. The setup
+    functions that it calls are searched too.
+    """
     owner = owning_module(getattr(function, "__globals__", {}))
     code = getattr(function, "__code__", None)
     if owner is None or code is None or not depth or is_user_module(owner):
@@ -286,7 +292,7 @@ def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[Attribu
 
 
 def _get_codecs() -> tuple[list[Any], dict[str, Any]]:
-    """Return the functions that search for codecs, and the handlers of errors by name."""
+    """Return the custom codec search functions, and the custom error handlers by name."""
     searches, handlers = _registries_of_codecs()
     usual = type(codecs.strict_errors)
     return searches[1:], {k: v for k, v in [*handlers.items()] if type(v) is not usual}
@@ -294,8 +300,11 @@ def _get_codecs() -> tuple[list[Any], dict[str, Any]]:
 
 @functools.cache
 def _registries_of_codecs() -> tuple[list[Any], dict[str, Any]]:
-    """Return Python's own list and dict. No function of Python does, so the garbage collector finds
-    them, which takes a while if there are millions of objects."""
+    """Return the interpreter's list of codec search functions and its dict of error handlers.
+
+    Python does not expose them, so they are found through the garbage collector. That is slow if
+    there are millions of objects.
+    """
     search = encodings.search_function
     strict = codecs.lookup_error("strict")
     searches: list[Any] = []
@@ -309,7 +318,7 @@ def _registries_of_codecs() -> tuple[list[Any], dict[str, Any]]:
 
 
 def added_builtins() -> dict[str, Any]:
-    """Return the builtins that Python does not have by itself, or not with this value."""
+    """Return the built-ins that have been added or replaced since Python started."""
     console_names = ("_", "get_ipython") if hasattr(sys, "ps1") else ()
     return {
         name: value
@@ -321,14 +330,14 @@ def added_builtins() -> dict[str, Any]:
 
 
 def frame_classes() -> Iterator[type]:
-    """Yield the classes of loaded packages to which others add methods."""
+    """Yield the loaded data frame classes, which other packages often extend with methods."""
     for module, names in _FRAME_CLASSES.items():
         loaded = sys.modules.get(module)
         yield from (kind for name in names if (kind := getattr(loaded, name, None)) is not None)
 
 
 def added_frame_methods(names: set[str]) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the attributes of these names that others have added to classes of data frames."""
+    """Yield the attributes with these names that other packages added to data frame classes."""
     for kind in frame_classes():
         package = kind.__module__.partition(".")[0]
         for name in names & vars(kind).keys():
@@ -341,8 +350,10 @@ def added_frame_methods(names: set[str]) -> Iterator[tuple[AttributePath, Any]]:
 def replaced_attributes(
     module: types.ModuleType, code: types.CodeType
 ) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the attributes of an installed module and its classes that this code uses, and that the
-    user's own objects have replaced."""
+    """Yield an installed module's attributes that ``code`` uses and that the user has replaced.
+
+    Attributes of the module's classes are included.
+    """
     names = {name for part in inner_code(code) for name in part.co_names}
     if module.__name__ in _PATCHABLE_PROCESS_MODULES:
         names -= _INTERPRETER_ATTRIBUTES
@@ -359,7 +370,7 @@ def replaced_attributes(
 
 
 def warn_of_mocked_open() -> None:
-    """Warn if the built-in ``open`` is a mock, which workers need for themselves."""
+    """Warn if the built-in ``open`` is mocked. Workers need the real one, so it is not sent."""
     if is_mock(builtins.open):
         warn(
             "builtins.open is a mock, which cannot be sent to workers, so your functions open real "
@@ -373,7 +384,7 @@ def _is_excluded(module: str) -> bool:
 
 
 def _is_user_object(value: Any) -> bool:
-    """Whether the user's code has made this object."""
+    """Return whether an object is a mock or is defined by the user's code."""
     if issubclass(type(value), types.MethodType):
         return _is_user_object(value.__self__) or _is_user_object(value.__func__)
     if issubclass(type(value), classmethod | staticmethod):
@@ -381,9 +392,8 @@ def _is_user_object(value: Any) -> bool:
     if is_mock(value):
         return True
     if issubclass(type(value), types.FunctionType):
-        return is_user_module(
-            owning_module(value.__globals__)
-        )  # functools.wraps changes __module__
+        # Check __globals__, because functools.wraps overwrites __module__.
+        return is_user_module(owning_module(value.__globals__))
     if issubclass(type(value), type):
         return is_user_module(sys.modules.get(value.__module__ or ""))
     kind = type(value).__module__
@@ -403,7 +413,8 @@ def _user_registrations(place: AttributePath, kind: type) -> Iterator[tuple[Attr
 
 
 def _is_registered(kind: type) -> bool:
-    """Whether the script may have registered this class with an abstract one of Python's."""
+    """Return whether the script might have registered this class as a virtual subclass of an
+    ABC."""
     root = kind.__module__.partition(".")[0]
     return _is_user_object(kind) or (root != "builtins" and root in sys.stdlib_module_names)
 
@@ -422,9 +433,9 @@ def _resolve_path(
     use: NameUse,
     imported: Mapping[int, AttributePath],
 ) -> tuple[AttributePath, Any] | None:
-    """Return the place to which a path of the script's names leads, and its value.
+    """Resolve a dotted name in the script to an installed module's attribute path and its value.
 
-    If code sets or deletes something that is not there, it is MISSING.
+    The value is MISSING if the code sets or deletes an attribute that does not currently exist.
     """
     value: Any = names.get(path[0])
     if issubclass(type(value), type):
@@ -467,7 +478,11 @@ def _resolve_path(
 
 
 def _get_attribute(owner: Any, name: str, is_set: bool, is_last: bool) -> Any:
-    """Return an attribute, or MISSING. Code of the object runs only if it also runs to set it."""
+    """Return an attribute's value, or MISSING.
+
+    Descriptors and ``__getattr__`` are invoked only if the script's assignment could also have run
+    the object's own code.
+    """
     if type(owner) is types.ModuleType and name in vars(owner):
         static = vars(owner)[name]
     else:

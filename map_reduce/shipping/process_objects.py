@@ -1,4 +1,4 @@
-"""Pickles objects that belong to one process, such as locks, so that workers get new ones."""
+"""Pickles process-local objects, such as locks, so that workers create new ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _GENERATORS = frozenset(
 
 
 def list_generator_types() -> tuple[type, ...]:
-    """Return the types of the random generators that ``Options(seed=)`` seeds, if imported."""
+    """Return the already imported random generator types that ``Options(seed=)`` seeds."""
     names = {"random": ("Random",), "numpy.random": ("Generator", "RandomState", "BitGenerator")}
     kinds = (
         getattr(sys.modules.get(module), name, None) for module in names for name in names[module]
@@ -35,10 +35,11 @@ def list_generator_types() -> tuple[type, ...]:
 
 
 def reseed_generator(value: Any) -> DeferredCall | None:
-    """Return what makes a random generator like this one with another seed, because all workers
-    would draw the same numbers; None for other objects.
+    """Return a deferred call that creates a freshly seeded generator of the same type as ``value``.
 
-    This is for global variables. Generators in a list, one for each item, keep their seeds.
+    Otherwise all workers would draw the same numbers. Returns None if ``value`` is not a random
+    generator. This applies only to global variables; generators in a list, such as one per item,
+    keep their seeds.
     """
     kind = type(value)
     if (kind.__module__, kind.__name__) not in _GENERATORS:
@@ -84,7 +85,7 @@ def _reduce_process_pool(pool: Any) -> Any:
 
 
 def _reduce_connection_pool(pool: Any) -> Any:
-    """Return a pool of SQLAlchemy without its connections."""
+    """Pickle an SQLAlchemy connection pool without its connections."""
     return pool.recreate().__reduce_ex__(PROTOCOL)
 
 
@@ -107,12 +108,15 @@ _REDUCERS: Mapping[type, Callable[[Any], Any]] = {
     weakref.WeakKeyDictionary: _reduce_weak_dict,
     weakref.WeakValueDictionary: _reduce_weak_dict,
 }
-"""Objects that belong to one process. ``map`` gets a new one of the same kind, as after a fork; a
-lock is free there."""
+"""Pickle reducers for process-local objects, by type.
+
+Each worker gets a new object of the same type, as it would after a fork. Locks are unlocked.
+"""
 
 
 def _reduce_own_pool(pool: Any) -> Any:
-    """Return a pool that is not running. A global such as DEAP's toolbox can hold the pool."""
+    """Pickle a ``Pool`` as an inactive instance. A global such as DEAP's toolbox can refer to
+    it."""
     return object.__new__, (type(pool),)
 
 
@@ -125,11 +129,11 @@ _POOLS = {
     ("sqlalchemy.pool.impl", "NullPool"): _reduce_connection_pool,
     ("sqlalchemy.pool.impl", "SingletonThreadPool"): _reduce_connection_pool,
 }
-"""The same for types whose modules may not be loaded; they are looked up by name."""
+"""Pickle reducers for pools, keyed by (module, class name) because the module may not be loaded."""
 
 
 def process_object_reducers() -> Mapping[type, Callable[[Any], Any]]:
-    """Return the functions that reduce objects of one process, by the type of these objects."""
+    """Return the pickle reducers for process-local objects, keyed by type."""
     loaded = {
         getattr(sys.modules[module], name): make
         for (module, name), make in _POOLS.items()

@@ -1,4 +1,4 @@
-"""Finds the code of the running script, which can also be a notebook or a console."""
+"""Finds the code of the running script, notebook or interactive console."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _NO_COMMANDS = sys.stdlib_module_names | {THIS_LIBRARY, ""}
 
 
 def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
-    """Yield the code of the script while it runs, or of a notebook's cells."""
+    """Yield the code objects of the running script, notebook cells or console history."""
     texts = map(str, notebook_cells(main) or _console_history())
     yield from (code for text in texts if (code := _compile_cell(text)) is not None)
     frame = get_thread_frame(threading.main_thread().ident or 0)
@@ -38,12 +38,13 @@ def script_code(main: types.ModuleType) -> Iterator[types.CodeType]:
 
 
 def running_commands() -> list[Command]:
-    """Return the installed programs that are running and use this library (``commands.py``)."""
+    """Return the running installed programs that use this library (see ``commands.py``)."""
     running: dict[str, list[types.FrameType]] = {}
     for thread in {threading.main_thread().ident or 0, threading.get_ident()}:
         frame = get_thread_frame(thread)
         while frame is not None:
-            name = getattr(frame.f_globals.get("__spec__"), "name", "")  # also of ``python -m``
+            # Unlike __name__, the spec has the module's real name under ``python -m`` too.
+            name = getattr(frame.f_globals.get("__spec__"), "name", "")
             package = str(name).partition(".")[0]
             module = None if package in _NO_COMMANDS else sys.modules.get(package)
             if module is not None and not is_user_module(module):
@@ -51,39 +52,43 @@ def running_commands() -> list[Command]:
             frame = frame.f_back
     if not running:
         return []
-    from map_reduce.shipping import commands  # late: a plain script has none
+    # Imported lazily because a plain script does not need it.
+    from map_reduce.shipping import commands
 
     return commands.find_commands(running)
 
 
 class ScriptStatement(NamedTuple):
-    """A statement of the script that gives a global variable its value."""
+    """A top-level statement of the script that defines a global variable."""
 
     code: bytes
-    """Marshalled."""
+    """The statement's marshalled code object."""
     place: tuple[int, int]
-    """The numbers of the cell and the line."""
+    """The statement's position, as (cell number, line number)."""
     names: frozenset[str]
-    """Names that it uses when it runs."""
+    """Names that the statement uses while it executes."""
     inner: frozenset[str]
-    """Names in its functions and texts."""
+    """Names that appear only in the statement's function bodies and string literals."""
 
 
 def find_statement(name: str) -> ScriptStatement | None:
-    """Return the last statement at the top of the script, or of a notebook's cells, that defines
-    this name; None if its text is not known."""
+    """Return the last top-level statement of the script or notebook that defines this name.
+
+    Returns None if the source is not available.
+    """
     statements = (_parse_statements(*text).get(name) for text in reversed(_source_texts()))
     return next((item for item in statements if item is not None), None)
 
 
 def find_expression(name: str) -> str | None:
-    """Return the text of the last expression whose value the script gives to this name."""
-    import ast  # only for messages
+    """Return the source of the last expression that the script assigns to this name."""
+    # Imported lazily because this function is used only for error messages.
+    import ast
 
     for _, text, _, _ in reversed(_source_texts()):
         try:
             body = ast.parse(text).body
-        except SyntaxError:  # a notebook's %magic
+        except SyntaxError:  # A notebook cell can contain %magic commands.
             continue
         for node in reversed(body):
             targets = node.targets if isinstance(node, ast.Assign) else []
@@ -93,8 +98,7 @@ def find_expression(name: str) -> str | None:
 
 
 def _source_texts() -> list[tuple[int, str, str, int]]:
-    """Return the texts of the script or of a notebook's cells, each with its number, its file and
-    the flags with which it was compiled."""
+    """Return (number, source, file name, compiler flags) for the script or each notebook cell."""
     main = sys.modules["__main__"]
     texts = [(number, str(cell), "<cell>", 0) for number, cell in enumerate(notebook_cells(main))]
     for code in () if texts else script_code(main):
@@ -107,7 +111,8 @@ def _source_texts() -> list[tuple[int, str, str, int]]:
 def _parse_statements(
     number: int, text: str, file: str, flags: int
 ) -> Mapping[str, ScriptStatement]:
-    import ast  # seldom needed
+    # Imported lazily because it is rarely needed.
+    import ast
 
     try:
         tree = ast.parse(text)
@@ -145,8 +150,10 @@ def _parse_statements(
 def imported_functions(
     main: types.ModuleType,
 ) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
-    """Yield the functions of the user's modules that the script has imported, with their globals:
-    the script may have called one that sets up a package."""
+    """Yield (globals, code) for each function of the user modules that the script imports.
+
+    The script may have called one of them to configure a package.
+    """
     modules = {
         value.__name__ if issubclass(type(value), types.ModuleType) else value.__module__
         for value in [*vars(main).values()]
@@ -163,16 +170,17 @@ def imported_functions(
 
 
 def notebook_cells(main: types.ModuleType) -> list[Any]:
-    """Return the texts of a notebook's cells that have run."""
+    """Return the source of the notebook cells that have been executed."""
     cells: Any = vars(main).get("In")
     return cells if issubclass(type(cells), list) and hasattr(sys, "ps1") else []
 
 
 def _console_history() -> list[str]:
-    """Return the last statements that were typed into a console; before Python 3.13 the last lines.
+    """Return the most recent statements typed into the console, or lines before Python 3.13.
 
-    The lines can be those of former sessions. That does no harm: they only tell which values may
-    have changed."""
+    The lines can come from earlier sessions. That is harmless, because they are only used to
+    determine which values might have changed.
+    """
     if not hasattr(sys, "ps1"):
         return []
     kept = {**linecache.cache, **getattr(linecache, "_interactive_cache", {})}
@@ -189,12 +197,12 @@ def _console_history() -> list[str]:
 def _compile_cell(cell: str) -> types.CodeType | None:
     try:
         return compile(cell, "<cell>", "exec")
-    except SyntaxError:  # it awaits something
+    except SyntaxError:  # The cell can contain a top-level await.
         return None
 
 
 def assigned_by_script() -> set[str]:
-    """Return the attributes of modules to which the script's code assigns, such as "db.engine"."""
+    """Return the module attributes that the script's code assigns to, such as "db.engine"."""
     main = sys.modules["__main__"]
     return {
         ".".join((module.__name__, *path[1:]))
@@ -205,8 +213,11 @@ def assigned_by_script() -> set[str]:
 
 
 def modules_of_script(names: Iterable[str] = ()) -> list[types.ModuleType]:
-    """Return the loaded modules of the user that the script imports, has in a global variable or
-    names in a string, and those with these names; of packages also their loaded modules."""
+    """Return the loaded user modules that the script refers to, plus those listed in ``names``.
+
+    The script refers to a module if it imports it, holds it in a global variable, or mentions it in
+    a string. For a package, all loaded submodules are included.
+    """
     main = sys.modules["__main__"]
     named = {*names}
     for code in script_code(main):

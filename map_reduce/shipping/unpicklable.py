@@ -1,8 +1,8 @@
 """Finds the part of an object that cannot be pickled, and explains it to the user.
 
-If pickling has failed, the smallest part that does not pickle is searched for, from the whole
-object to the first part that does not pickle by itself, and so on. The search ends at an object
-whose parts all pickle while the object itself does not: the message names this one.
+The search starts at the whole object and repeatedly descends into the first part that cannot be
+pickled on its own. It stops at an unpicklable object whose parts can all be pickled. The error
+message names that object.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from map_reduce.shipping import script
 from map_reduce.util.bytecode import global_names
 
 STEPS_MAX = 20
-"""Largest depth of the search."""
+"""Maximum depth of the search for an unpicklable object."""
 
 
 TRIALS_MAX = 2000
-"""Largest number of parts that are pickled as a test."""
+"""Maximum number of objects that the search tries to pickle."""
 
 _PUBLIC_PACKAGES = (f"{THIS_LIBRARY}.client.", f"{THIS_LIBRARY}.pipeline.", "multiprocessing.")
 
@@ -35,11 +35,12 @@ _SHARED_TYPE = re.compile(r"(\(|is a )multiprocessing\.")
 _THREAD_TYPE = re.compile(r"(\(|is a )(_thread|_queue)\.")
 
 
-_Part = tuple[str, Any]  # how the parent refers to it ("uses the global 'x'"), and the part
+# A description of how the parent refers to a part, such as "uses the global 'x'", and the part.
+_Part = tuple[str, Any]
 
 
 def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
-    """Return a sentence that names the part of ``value`` that does not pickle; None if all does.
+    """Return a sentence that names the unpicklable part of ``value``, or None if it can be pickled.
 
     For example: it uses the global 'connection' (sqlite3.Connection), which cannot be pickled.
     """
@@ -52,7 +53,8 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
     trials = 0
     while len(path) < STEPS_MAX and not (_is_too_deep(error) and _is_data(culprit)):
         if type(culprit).__module__.startswith(_PUBLIC_PACKAGES):
-            break  # its parts tell a user nothing
+            # The internals of these objects mean nothing to the user.
+            break
         for how, part in _referenced_parts(culprit):
             trials += 1
             if id(part) in seen or trials > TRIALS_MAX:
@@ -61,7 +63,8 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
             failure = pickling_error(part, dumps)
             if failure is not None:
                 if _is_too_deep(failure) and _is_linked(culprit, part):
-                    continue  # one of many linked objects is enough
+                    # Do not descend along a linked structure, since naming one element is enough.
+                    continue
                 culprit = part
                 error = failure
                 path.append(f"{how} ({_type_name(part)})")
@@ -75,14 +78,14 @@ def find_unpicklable(value: Any, dumps: Callable[[Any], bytes]) -> str | None:
 
 
 def advice_for_item(sentence: str) -> str:
-    """Return advice about an item, for a ``sentence`` of :func:`find_unpicklable`."""
+    """Return a hint for an unpicklable item, given the result of :func:`find_unpicklable`."""
     if _SHARED_TYPE.search(sentence) or _THREAD_TYPE.search(sentence):
         return f"{shared_objects.ADVICE}."
     return "Pass the data that map needs to create it instead."
 
 
 def advice_for_function(sentence: str) -> str:
-    """Return advice about a function, for a ``sentence`` of :func:`find_unpicklable`."""
+    """Return a hint for an unpicklable function, given the result of :func:`find_unpicklable`."""
     if "too deeply" in sentence:
         return "Use a flatter structure."
     if "global 'get_ipython'" in sentence:
@@ -121,7 +124,7 @@ def advice_for_function(sentence: str) -> str:
 
 
 def pickling_error(value: Any, dumps: Callable[[Any], bytes]) -> Exception | None:
-    """Return the error that pickling the value raises, or None if it pickles."""
+    """Try to pickle a value, and return the exception, or None on success."""
     try:
         dumps(value)
     except Exception as error:  # noqa: BLE001  # a user's __reduce__ can raise anything
@@ -134,7 +137,7 @@ def _is_too_deep(error: BaseException) -> bool:
 
 
 def _is_linked(value: Any, part: Any) -> bool:
-    """Whether both are neighbours in a list or tree of linked objects."""
+    """Return whether ``value`` and ``part`` look like adjacent nodes of a linked list or tree."""
     return type(part) is type(value) and hasattr(part, "__dict__") and not callable(part)
 
 
@@ -145,13 +148,15 @@ def _is_data(value: Any) -> bool:
 def _format_reason(error: Exception) -> str:
     text = str(error).strip().rstrip(".")
     if not text or (isinstance(error, TypeError) and text.startswith("cannot pickle ")):
-        return ""  # it only names the type, as our message does
+        # Such an error only names the type, which our own message already does.
+        return ""
     return f" ({shortened(text, 200)})"
 
 
 def _referenced_parts(value: Any) -> Iterator[_Part]:
-    """Yield the objects that ``value`` refers to and that are pickled with it, nearest first."""
-    if type(value) is types.FunctionType:  # a proxy can say that it is one, too
+    """Yield the objects that are pickled as part of ``value``, most direct references first."""
+    # Check the exact type, because a proxy can fool isinstance().
+    if type(value) is types.FunctionType:
         yield from _function_parts(value)
     elif isinstance(value, types.MethodType):
         yield "is a method of an object", value.__self__
@@ -196,7 +201,7 @@ def _function_parts(function: types.FunctionType) -> Iterator[_Part]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
             yield f"uses the variable {name!r} of the function around it", cell.cell_contents
-        except ValueError:  # a cell that is not filled yet
+        except ValueError:  # The cell is empty.
             continue
     for name in global_names(function.__code__):
         if name in function.__globals__:

@@ -1,7 +1,7 @@
-"""Leaves out the unpicklable attributes that a job's functions do not use.
+"""Removes unpicklable attributes that a job's functions do not use.
 
-This concerns the object whose methods are the functions, or define them. Many programs look like
-this::
+This applies to the object whose methods either are the job's functions or define them. Many
+programs look like this::
 
     class App:
         def __init__(self):
@@ -12,9 +12,9 @@ this::
         def run(self):
             self.server.startup(data, self.map, lambda word, counts: self.total(counts))
 
-Servers, connections and similar objects cannot be sent. If ``map`` does not use them, the object
-is sent without them. An attribute counts as used if the code of the function, or of a method that
-it names, contains its name. If a used attribute does not pickle, that is an error, as everywhere.
+Servers, connections and similar objects cannot be pickled. If ``map`` does not use them, the object
+is sent without them. An attribute counts as used if its name appears in the function's code, or in
+a method that the function refers to. A used attribute that cannot be pickled is still an error.
 """
 
 from __future__ import annotations
@@ -37,11 +37,14 @@ _LIFECYCLE_METHODS = frozenset(
 )
 
 _NOT_CALLED = _LIFECYCLE_METHODS | {"__call__"}
-"""Of installed classes also this: calling a test of ``unittest`` runs it."""
+"""Special methods of installed classes that a job is assumed not to call.
+
+``__call__`` is included because calling a ``unittest`` test case would run the test.
+"""
 
 
 def member_functions(member: Any) -> Iterator[types.FunctionType]:
-    """Yield the functions that a member of a class consists of."""
+    """Yield the plain functions behind a class member, such as a property's getter and setter."""
     if isinstance(member, property):
         parts = [member.fget, member.fset, member.fdel]
     else:
@@ -52,13 +55,16 @@ def member_functions(member: Any) -> Iterator[types.FunctionType]:
 def drop_unused_attributes(
     functions: Sequence[Any], pickles: Callable[[Any], bool]
 ) -> tuple[Any, ...] | None:
-    """Return the same functions, whose objects lack unused attributes that do not pickle; None if
-    there are no such attributes."""
+    """Return the functions, rebound to copies of their objects without unused unpicklable
+    attributes.
+
+    Returns None if there are no such attributes.
+    """
     methods = [item for item in functions if _is_bound_method(item)]
     local = _local_functions(functions)
     enclosed = [cell.cell_contents for item in local for cell in _filled_cells(item)]
     owners = [method.__self__ for method in methods]
-    # A copy must not do at its end what the object does.
+    # Skip objects with a finalizer, since a copy must not run the original's cleanup.
     owners += [item for item in enclosed if has_plain_state(item) and not hasattr(item, "__del__")]
     bare: dict[int, Any] = {}
     for owner in {id(owner): owner for owner in owners}.values():
@@ -85,8 +91,7 @@ def drop_unused_attributes(
 
 
 def _local_functions(functions: Sequence[Any]) -> list[types.FunctionType]:
-    """Return those of the functions that use variables of a function around them, and the local
-    functions among these variables."""
+    """Return the closures among ``functions``, and the closures that they capture in turn."""
     functions_by_id: dict[int, types.FunctionType] = {}
     todo = [*functions]
     while todo:
@@ -103,7 +108,8 @@ def _local_functions(functions: Sequence[Any]) -> list[types.FunctionType]:
 
 def _filled_cells(function: types.FunctionType) -> Iterator[types.CellType]:
     for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # its variable has no value yet
+        # Reading an empty cell raises ValueError.
+        with contextlib.suppress(ValueError):
             _ = cell.cell_contents
             yield cell
 
@@ -111,7 +117,10 @@ def _filled_cells(function: types.FunctionType) -> Iterator[types.CellType]:
 def _rebind_closures(
     functions: Sequence[types.FunctionType], others: Mapping[int, Any]
 ) -> dict[int, types.FunctionType]:
-    """Return copies of local functions, by the ``id`` of each, around which are these objects."""
+    """Copy closures, replacing each captured object whose id is in ``others`` with its substitute.
+
+    Returns the copies, keyed by the id of the original function.
+    """
     cells = {
         id(cell): types.CellType() for function in functions for cell in function.__closure__ or ()
     }
@@ -143,8 +152,10 @@ def _is_bound_method(function: Any) -> bool:
 
 
 def _names_used(kind: type, functions: Sequence[types.FunctionType]) -> set[str]:
-    """Return the names in the code of these methods, and of the class's methods that they name.
-    Strings count, too, because ``getattr`` can use them."""
+    """Return the names used by these functions and by the methods of ``kind`` that they refer to.
+
+    String constants count too, because they can be passed to ``getattr``.
+    """
     names: set[str] = set()
     todo = [*functions, *_special_methods(kind)]
     while todo:
@@ -157,7 +168,7 @@ def _names_used(kind: type, functions: Sequence[types.FunctionType]) -> set[str]
 
 
 def _special_methods(kind: type) -> Iterator[types.FunctionType]:
-    """Yield the methods that Python calls by itself."""
+    """Yield the special methods that Python might call implicitly while the job runs."""
     for base in kind.__mro__:
         others = (
             _LIFECYCLE_METHODS if is_user_module(sys.modules.get(base.__module__)) else _NOT_CALLED

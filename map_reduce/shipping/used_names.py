@@ -18,21 +18,21 @@ from map_reduce.util.bytecode import (
 )
 
 AttributePath = tuple[str, ...]
-"""An installed module, and the names that lead from it to a changed attribute."""
+"""The name of an installed module, followed by the attribute names that lead to a value."""
 
 MISSING = object()
-"""The value of a place where nothing is."""
+"""Sentinel for an attribute that does not exist."""
 
 SETUP_FUNCTION_NAME = re.compile(
     r"(set|register|add|use|enable|disable|activate|install)(?!.*(seed|state))"
 )
-"""Matches names of functions that set up a module."""
+"""Matches the names of functions that configure a module, such as ``set_option``."""
 
 
 def iter_scopes(
     codes: Iterable[tuple[Mapping[str, Any], types.CodeType]],
 ) -> Iterator[tuple[Mapping[str, Any], types.CodeType]]:
-    """Yield the code with its globals, and each function with the names that it imports itself."""
+    """Yield (namespace, code) for each code object, and for inner functions with local imports."""
     for globals_, code in codes:
         yield globals_, code
         for part in inner_code(code):
@@ -41,8 +41,7 @@ def iter_scopes(
 
 
 def _imported_values(code: types.CodeType) -> Iterator[tuple[str, Any]]:
-    """Yield the variables that a function's import statements set, with their values, as far as
-    these are loaded."""
+    """Yield (name, value) for each variable that a function imports from a loaded module."""
     for variable, (module, *attributes) in find_imported_variables(code):
         value: Any = sys.modules.get(module)
         for attribute in attributes:
@@ -52,10 +51,13 @@ def _imported_values(code: types.CodeType) -> Iterator[tuple[str, Any]]:
 
 
 def attribute_paths(code: types.CodeType) -> Iterator[tuple[AttributePath, NameUse]]:
-    """Yield the dotted names through which the code, or code that is defined in it, can change a
-    module, and what it does with them."""
+    """Yield the dotted names through which the code might modify a module, and how each is used.
+
+    Nested code objects are included.
+    """
     for part in inner_code(code):
-        variables: frozenset[str] = frozenset()  # those that an import can have set
+        # Local and closure variables count only if an import might have set them.
+        variables: frozenset[str] = frozenset()
         if is_function_body(part):
             variables = frozenset((*part.co_freevars, *dict(_imported_values(part))))
         for path, use in find_dotted_names(part, variables):
@@ -64,7 +66,7 @@ def attribute_paths(code: types.CodeType) -> Iterator[tuple[AttributePath, NameU
 
 
 def string_constants(codes: Iterable[tuple[Any, types.CodeType]]) -> set[str]:
-    """Return the constants in the code that can be names of attributes or modules."""
+    """Return the string constants in the code that might name attributes or modules."""
     constants = [
         constant for _, code in codes for part in inner_code(code) for constant in part.co_consts
     ]
@@ -78,6 +80,6 @@ def string_constants(codes: Iterable[tuple[Any, types.CodeType]]) -> set[str]:
 
 @functools.lru_cache(maxsize=1 << 14)
 def names_and_strings_in(code: types.CodeType) -> frozenset[str]:
-    """Return the names and the strings in the code, and in all code that is defined in it."""
+    """Return the names and string constants in a code object and its nested code objects."""
     names = {name for part in inner_code(code) for name in part.co_names}
     return frozenset(names | string_constants([(None, code)]))
