@@ -139,14 +139,14 @@ def open_engine(target: Any) -> tuple[Session, str]:
 def _greet_worker(engine: Engine) -> host.WorkerVersions:
     """Query a worker's versions. The call also prompts an autoscaling engine to start a worker."""
     try:
-        [greeting] = engine.submit([EngineCall(host.greet, b"")])
-        if not wait([greeting], FIRST_WORKER_QUIET_S).done and not engine.slots:
+        [future] = engine.submit([EngineCall(host.greet, b"")])
+        if not wait([future], FIRST_WORKER_QUIET_S).done and not engine.slots:
             _log.warning("the engine has no workers; waiting %d s for one", FIRST_WORKER_S_MAX)
-            wait([greeting], FIRST_WORKER_S_MAX)
-        if greeting.done() or engine.slots:
-            told = greeting.result(VERSION_CHECK_S_MAX).told
-            return msgpack_decoder(host.WorkerVersions).decode(told)
-        greeting.cancel()
+            wait([future], FIRST_WORKER_S_MAX)
+        if future.done() or engine.slots:
+            reply = future.result(VERSION_CHECK_S_MAX).told
+            return msgpack_decoder(host.WorkerVersions).decode(reply)
+        future.cancel()
     except Exception as error:  # engines can raise anything
         raise ClusterError(
             f"the engine's workers do not answer: {type(error).__name__}: {error}; {INSTALL_ADVICE}"

@@ -184,13 +184,13 @@ class AttemptHost:
                 raise
             output = _take(produced)
             bad_records = _take(files.get(BAD_RECORDS_FILE))
-        told = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
+        reply = HostedOutcome(outcome, tuple(lines), None, site(), bad_records)
         if isinstance(outcome, MapOutput) and outcome.kept is None:
-            return replace(told, checksums=running_checksums(output, outcome.sizes)), output
+            return replace(reply, checksums=running_checksums(output, outcome.sizes)), output
         if hosted.keeps_part and output and not isinstance(outcome, Failed):
             checksums = running_checksums(output, [len(output)])
-            return replace(told, checksums=checksums, part_bytes=len(output)), output
-        return replace(told, result=None if produced is None else output), b""
+            return replace(reply, checksums=checksums, part_bytes=len(output)), output
+        return replace(reply, result=None if produced is None else output), b""
 
     def stop(self, attempt: AttemptId) -> None:
         """Cancel an attempt if it is running on this host."""
@@ -252,11 +252,11 @@ class AttemptHost:
         """Terminate the worker processes once they have been idle for ``IDLE_S``."""
         with self._changed:
             while self._workers:
-                left_s = self._idle_since_s + IDLE_S - time.monotonic()
-                if left_s <= 0 and not self._attempts:
+                remaining_s = self._idle_since_s + IDLE_S - time.monotonic()
+                if remaining_s <= 0 and not self._attempts:
                     self._end()
                 else:
-                    self._changed.wait(max(1.0, left_s))
+                    self._changed.wait(max(1.0, remaining_s))
 
     def _end(self) -> None:
         """Terminate all worker processes. Call with the lock held."""

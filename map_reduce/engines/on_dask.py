@@ -190,11 +190,12 @@ class DaskFuture(Future[Returned]):
         if not self.set_running_or_notify_cancel():
             return
         try:
-            told, size_bytes = reply.result()
-            checksum = zlib.crc32(told) if self._call.is_replicated else None
-            self.set_result(Returned(told, DaskKept((results,), size_bytes, checksum=checksum)))
-        except BaseException as error:  # noqa: BLE001  raised by result()
-            # Dask keeps the error as long as its future, to which the frames refer.
+            data, size_bytes = reply.result()
+            checksum = zlib.crc32(data) if self._call.is_replicated else None
+            self.set_result(Returned(data, DaskKept((results,), size_bytes, checksum=checksum)))
+        except BaseException as error:  # noqa: BLE001  result() re-raises it
+            # Drop the traceback: its frames refer to the Dask future, and Dask keeps the error
+            # alive for as long as that future exists.
             self.set_exception(error.with_traceback(None))
         self._reply = None
 
@@ -212,40 +213,40 @@ def _summarize(results: Results) -> tuple[bytes, int]:
 
 
 def _call(function: EngineFunction, argument: bytes, plan: bytes, *needed: Results) -> Results:
-    cuts, keys = pickle.loads(plan)
-    here = dict(zip(keys, needed, strict=True))
-    pieces = {cut: here[cut[0]][1][cut[1] : cut[2]] for cut in cuts if cut[0] in here}
-    if elsewhere := [cut for cut in cuts if cut not in pieces]:
+    ranges, keys = pickle.loads(plan)
+    local = dict(zip(keys, needed, strict=True))
+    chunks = {span: local[span[0]][1][span[1] : span[2]] for span in ranges if span[0] in local}
+    if remote := [span for span in ranges if span not in chunks]:
         worker = distributed.get_worker()
-        pieces |= sync(worker.loop, _fetch, worker, elsewhere)
-    return function(argument, [pieces[cut] for cut in cuts])
+        chunks |= sync(worker.loop, _fetch, worker, remote)
+    return function(argument, [chunks[span] for span in ranges])
 
 
-async def _fetch(worker: Any, cuts: Sequence[Cut]) -> dict[Cut, bytes]:
-    """Fetch parts of results directly from the workers that have them."""
-    holders = await worker.scheduler.who_has(keys=[key for keys, _, _ in cuts for key in keys])
+async def _fetch(worker: Any, ranges: Sequence[Cut]) -> dict[Cut, bytes]:
+    """Fetch byte ranges of results directly from the workers that hold them."""
+    holders = await worker.scheduler.who_has(keys=[key for keys, _, _ in ranges for key in keys])
     wanted: dict[str, list[Cut]] = {}
-    for cut in cuts:
-        if not (addresses := [address for key in cut[0] for address in holders.get(key, ())]):
+    for span in ranges:
+        if not (addresses := [address for key in span[0] for address in holders.get(key, ())]):
             raise ClusterError("no Dask worker has the output of an earlier task")
         address = worker.address if worker.address in addresses else random.choice(addresses)
-        wanted.setdefault(address, []).append(cut)
-    here = wanted.pop(worker.address, [])
-    pieces = dict(zip(here, _cut(here, worker), strict=True))
-    for address, there in wanted.items():
-        # The request of Client.run, which itself would send the bytes through the scheduler.
-        answer = await worker.rpc(address).run(
-            function=pickle.dumps(_cut), args=pickle.dumps((there,)), kwargs=pickle.dumps({})
+        wanted.setdefault(address, []).append(span)
+    local = wanted.pop(worker.address, [])
+    chunks = dict(zip(local, _cut(local, worker), strict=True))
+    for address, remote in wanted.items():
+        # Make the same request as Client.run, which would route the data through the scheduler.
+        response = await worker.rpc(address).run(
+            function=pickle.dumps(_cut), args=pickle.dumps((remote,)), kwargs=pickle.dumps({})
         )
-        if answer["status"] != "OK":
+        if response["status"] != "OK":
             raise ClusterError(f"{address} no longer has the output of an earlier task")
-        pieces.update(zip(there, answer["result"], strict=True))
-    return pieces
+        chunks.update(zip(remote, response["result"], strict=True))
+    return chunks
 
 
-def _cut(cuts: Sequence[Cut], dask_worker: Any) -> list[bytes]:
+def _cut(ranges: Sequence[Cut], dask_worker: Any) -> list[bytes]:
     data = dask_worker.data
-    return [data[max(keys, key=data.__contains__)][1][first:last] for keys, first, last in cuts]
+    return [data[max(keys, key=data.__contains__)][1][first:last] for keys, first, last in ranges]
 
 
 async def _take_copy(
@@ -254,8 +255,8 @@ async def _take_copy(
     """Fetch data and store it on this worker, using the same two requests as ``Client.scatter``."""
     if checksum is not None and zlib.crc32(dask_worker.data[whole[0][0]][0]) != checksum:
         raise BlockMissingError("Dask lost the output of a task and recomputed it")
-    pieces = await _fetch(dask_worker, [whole])
-    sizes = dask_worker.update_data({key: (b"", pieces[whole])})["nbytes"]
+    chunks = await _fetch(dask_worker, [whole])
+    sizes = dask_worker.update_data({key: (b"", chunks[whole])})["nbytes"]
     await dask_worker.scheduler.update_data(
         who_has={key: [dask_worker.address]}, nbytes=sizes, client=client
     )

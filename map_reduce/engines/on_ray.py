@@ -81,9 +81,9 @@ class RayEngine:
         return cls(owned=True)
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
-        pieces = self._pieces(calls)
+        inputs = self._pieces(calls)
         futures = []
-        for call, data in zip(calls, pieces, strict=True):
+        for call, data in zip(calls, inputs, strict=True):
             task = self._call_once if call.is_replicated else self._call
             reply, kept = task.remote(call.function, call.argument, *data)
             futures.append(RayFuture(reply, kept))
@@ -93,17 +93,17 @@ class RayEngine:
         """Slice the calls' inputs remotely, with one Ray task per stored object for all readers."""
         wanted: dict[RayKept, list[tuple[int, int, int, int]]] = {}
         for number, call in enumerate(calls):
-            for place, (kept, first, last) in enumerate(call.slices):
-                wanted.setdefault(kept, []).append((number, place, first, last))
-        pieces: list[list[Any]] = [[None] * len(call.slices) for call in calls]
+            for position, (kept, first, last) in enumerate(call.slices):
+                wanted.setdefault(kept, []).append((number, position, first, last))
+        inputs: list[list[Any]] = [[None] * len(call.slices) for call in calls]
         alive = self.workers if any(len(kept) > 1 for kept in wanted) else frozenset()
-        for kept, cuts in wanted.items():
+        for kept, requests in wanted.items():
             copy = random.choice([each for each in kept if each.node in alive] or kept)
-            places = [(first, last) for _, _, first, last in cuts]
-            references = self._cut.options(num_returns=len(cuts)).remote(copy.reference, places)
-            for (number, place, _, _), piece in zip(cuts, _as_list(references), strict=True):
-                pieces[number][place] = piece
-        return pieces
+            ranges = [(first, last) for _, _, first, last in requests]
+            references = self._cut.options(num_returns=len(requests)).remote(copy.reference, ranges)
+            for (number, position, _, _), chunk in zip(requests, _as_list(references), strict=True):
+                inputs[number][position] = chunk
+        return inputs
 
     def replicate(self, kept: RayKept) -> RayKept:
         """Ensure that two live Ray nodes have a copy of the data, if possible. See ``Engine``."""
@@ -113,8 +113,8 @@ class RayEngine:
             raise BlockMissingError("no Ray node has the data")
         if len(copies) == 1 and (others := [node for node in cpus if node != copies[0].node]):
             node = random.choice([node for node in others if cpus[node]] or others)
-            there = NodeAffinitySchedulingStrategy(node, soft=False)
-            task = self._copy.options(scheduling_strategy=there)
+            affinity = NodeAffinitySchedulingStrategy(node, soft=False)
+            task = self._copy.options(scheduling_strategy=affinity)
             done, reference = task.remote(copies[0].reference)
             ray.get(done, timeout=COPY_S_MAX)
             copies += (RayCopy(node, reference),)
@@ -142,8 +142,8 @@ class RayFuture(Future[Returned]):
         if (error := reply.exception()) is not None:
             self.set_exception(error)
         else:
-            told, node = reply.result()
-            self.set_result(Returned(told, (RayCopy(node, kept),)))
+            data, node = reply.result()
+            self.set_result(Returned(data, (RayCopy(node, kept),)))
 
     def cancel(self) -> bool:
         """Cancel the call. Ray interrupts running tasks."""
@@ -166,14 +166,14 @@ def _list_nodes() -> dict[str, float]:
 def _call(
     function: EngineFunction, argument: bytes, *data: bytes
 ) -> tuple[tuple[bytes, str], bytes]:
-    told, kept = function(argument, data)
-    return (told, ray.get_runtime_context().get_node_id()), kept
+    reply, kept = function(argument, data)
+    return (reply, ray.get_runtime_context().get_node_id()), kept
 
 
 def _copy(kept: bytes) -> tuple[None, bytes]:
     return None, kept
 
 
-def _cut(kept: bytes, places: Sequence[tuple[int, int]]) -> Any:
-    pieces = [kept[first:last] for first, last in places]
-    return pieces if len(pieces) > 1 else pieces[0]
+def _cut(kept: bytes, ranges: Sequence[tuple[int, int]]) -> Any:
+    chunks = [kept[first:last] for first, last in ranges]
+    return chunks if len(chunks) > 1 else chunks[0]

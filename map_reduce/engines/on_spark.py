@@ -125,8 +125,8 @@ class SparkEngine:
             for name, value in ON_THIS_MACHINE.items():
                 builder = builder.config(name, value)
         if address:
-            is_place = ":" in address and "://" not in address and "[" not in address
-            builder = builder.master(f"spark://{address}" if is_place else address)
+            is_host_port = ":" in address and "://" not in address and "[" not in address
+            builder = builder.master(f"spark://{address}" if is_host_port else address)
         try:
             context = builder.getOrCreate().sparkContext
             if address.startswith("local") and "PYSPARK_PYTHON" not in os.environ:
@@ -207,17 +207,18 @@ class SparkBatch:
             context.setJobGroup(self.name, "map-reduce", interruptOnCancel=True)
             rows = self._cache(self._rows())
             cached = CachedRows(self._engine, rows)
-            share_bytes = self._engine.result_bytes_max // len(self._calls)
-            for number, problem, reply in rows.map(partial(_reply, share_bytes)).collect():
+            quota_bytes = self._engine.result_bytes_max // len(self._calls)
+            for number, problem, reply in rows.map(partial(_reply, quota_bytes)).collect():
                 if problem:
                     self.futures[number].end(ClusterError(problem))
                 elif not self.futures[number].done():
-                    told = self._fetch(rows, number, reply)
-                    self.futures[number].end(Returned(told, SparkKept(cached, number)))
-        except BaseException as error:  # noqa: BLE001  raised by the futures
+                    data = self._fetch(rows, number, reply)
+                    self.futures[number].end(Returned(data, SparkKept(cached, number)))
+        except BaseException as error:  # noqa: BLE001  the futures re-raise it
             for future in self.futures:
                 future.end(error)
-        finally:  # the futures refer to this batch, which must not keep their data in Spark
+        finally:
+            # The futures refer to this batch, so it must not keep any data alive in Spark.
             self._calls = ()
             self.futures = []
 
@@ -231,38 +232,39 @@ class SparkBatch:
         """Return a call's complete reply, fetching it in chunks from its partition if necessary."""
         if isinstance(reply, bytes):
             return reply
-        (size_bytes, checksum), step = reply, self._engine.result_bytes_max
+        size_bytes, checksum = reply
+        step = self._engine.result_bytes_max
         parts = []
         for first in range(0, size_bytes, step):
             part = partial(_part_of_reply, first, first + step)
             parts += self._engine.context.runJob(rows, part, [number])
-        told = b"".join(parts)
-        if zlib.crc32(told) != checksum:
+        data = b"".join(parts)
+        if zlib.crc32(data) != checksum:
             raise ClusterError("Spark lost the result of a task while it was being fetched")
-        return told
+        return data
 
     def _rows(self) -> Any:
         context = self._engine.context
         calls = self._calls
         step = self._engine.argument_bytes_max
         numbered = [(n, (call.function, call.argument[:step])) for n, call in enumerate(calls)]
-        further = [
+        overflow = [
             (number, (-1 - first, call.argument[first : first + step]))
             for number, call in enumerate(calls)
             for first in range(step, len(call.argument), step)
         ]
         wanted: dict[CachedRows, dict[int, list[SparkCut]]] = {}
         for reader, call in enumerate(calls):
-            for place, ((cached, number), first, last) in enumerate(call.slices):
-                cuts = wanted.setdefault(cached, {}).setdefault(number, [])
-                cuts.append(SparkCut(reader, place, first, last))
+            for position, ((cached, number), first, last) in enumerate(call.slices):
+                ranges = wanted.setdefault(cached, {}).setdefault(number, [])
+                ranges.append(SparkCut(reader, position, first, last))
         call_rdd = context.parallelize(numbered, len(numbered))
-        if not wanted and not further:
+        if not wanted and not overflow:
             return call_rdd.map(_call)
-        pieces = [cached.rows.flatMap(partial(_cut, cuts)) for cached, cuts in wanted.items()]
-        if further:
-            pieces.append(context.parallelize(further, len(further)))
-        sent = context.union([call_rdd.map(_as_piece), *pieces])
+        chunks = [cached.rows.flatMap(partial(_cut, spans)) for cached, spans in wanted.items()]
+        if overflow:
+            chunks.append(context.parallelize(overflow, len(overflow)))
+        sent = context.union([call_rdd.map(_as_piece), *chunks])
         return sent.partitionBy(len(calls), int).mapPartitions(_call_with_pieces)
 
     def cancel(self) -> None:
@@ -306,8 +308,8 @@ def _call(call: tuple[int, SparkCall], data: Sequence[bytes] = ()) -> Row:
 
 
 def _reply(bytes_max: int, row: Row) -> tuple[int, str, SparkReply]:
-    number, problem, told, _ = row
-    return number, problem, told if len(told) <= bytes_max else (len(told), zlib.crc32(told))
+    number, problem, reply, _ = row
+    return number, problem, reply if len(reply) <= bytes_max else (len(reply), zlib.crc32(reply))
 
 
 def _part_of_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
@@ -316,8 +318,8 @@ def _part_of_reply(first: int, last: int, rows: Iterable[Row]) -> list[bytes]:
 
 def _cut(wanted: dict[int, list[SparkCut]], row: Row) -> Iterator[tuple[int, tuple[int, bytes]]]:
     """Yield the slices of a row's stored output that later calls read, keyed by reader."""
-    for reader, place, first, last in wanted.get(row[0], ()):
-        yield reader, (place, row[3][first:last])
+    for reader, position, first, last in wanted.get(row[0], ()):
+        yield reader, (position, row[3][first:last])
 
 
 def _as_piece(call: tuple[int, SparkCall]) -> tuple[int, tuple[int, SparkCall]]:
@@ -332,10 +334,12 @@ def _call_with_pieces(sent: Iterable[tuple[int, tuple[int, Any]]]) -> Iterator[R
     remaining chunks of its argument count down from there, and its inputs count up from 0.
     """
     calls: dict[int, dict[int, Any]] = {}
-    for number, (place, piece) in sent:
-        calls.setdefault(number, {})[place] = piece
-    for number, pieces in calls.items():
-        function, start = pieces.pop(-1)
-        further = [pieces.pop(place) for place in sorted(pieces, reverse=True) if place < 0]
-        call = function, b"".join([start, *further])
-        yield _call((number, call), [pieces[place] for place in sorted(pieces)])
+    for number, (position, chunk) in sent:
+        calls.setdefault(number, {})[position] = chunk
+    for number, chunks in calls.items():
+        function, start = chunks.pop(-1)
+        overflow = [
+            chunks.pop(position) for position in sorted(chunks, reverse=True) if position < 0
+        ]
+        call = function, b"".join([start, *overflow])
+        yield _call((number, call), [chunks[position] for position in sorted(chunks)])

@@ -190,14 +190,14 @@ class EnginePool:
             RuntimeError: the engine or a callback has blocked the pool's thread for 10 s.
         """
         with self._lock:
-            first = not self._closed
+            was_open = not self._closed
             self._closed = True
-            left = {task: future for task, future in self._tasks.items() if future is not None}
+            submitted = {task: future for task, future in self._tasks.items() if future is not None}
             self._tasks.clear()
-        if not first:
+        if not was_open:
             return
         self.size.close()
-        for task, future in left.items():
+        for task, future in submitted.items():
             self._events.put(partial(_cancel, task, future))
         self._events.put(None)
         self._thread.join(JOIN_WAIT_S)
@@ -249,7 +249,9 @@ class EnginePool:
         """Send the collected attempts to the engine."""
         tasks = []
         calls = []
-        batch, self._batch[:] = [*self._batch], []
+        # Clear the list in place, because queued events refer to its append method.
+        batch = [*self._batch]
+        self._batch[:] = []
         for task in batch:
             if task.stopped:
                 continue
@@ -370,10 +372,10 @@ class EnginePool:
             self._upload_failed(needed.name, error)
             return
 
-        def arrived(future: Future[Returned]) -> None:
+        def on_uploaded(future: Future[Returned]) -> None:
             self._events.put(partial(self._upload_done, needed.name, len(data), future))
 
-        future.add_done_callback(arrived)
+        future.add_done_callback(on_uploaded)
 
     def _upload_done(self, name: str, size_bytes: int, future: Future[Returned]) -> None:
         try:
@@ -403,8 +405,8 @@ class EnginePool:
                 self._failed(task, error)
             return
         _log.info("%s is sent to the engine again: %r", task.order.shown_attempt, error)
-        read = {id(piece.kept) for piece in slices}
-        doubted = {
+        read = {id(span.kept) for span in slices}
+        suspects = {
             name: each
             for name, each in self._kept.items()
             if id(each.kept) in read and not isinstance(each, StagePart)
@@ -415,11 +417,11 @@ class EnginePool:
                 self._copier.secure(part)
                 parts.append((gap.name, part))
         try:
-            probe(self._engine, doubted.values())
-        except Exception as refusal:  # noqa: BLE001  an engine can raise anything
-            self._failed(task, refusal)
+            probe(self._engine, suspects.values())
+        except Exception as probe_error:  # noqa: BLE001  an engine can raise anything
+            self._failed(task, probe_error)
         else:
-            self._await_probes(task, [*doubted.items(), *parts])
+            self._await_probes(task, [*suspects.items(), *parts])
 
     def _repair_parts(self) -> None:
         """Replicate all stored stage parts again, to replace any lost copies."""
@@ -427,25 +429,28 @@ class EnginePool:
             if isinstance(each, StagePart):
                 self._copier.secure(each)
 
-    def _await_probes(self, task: Assignment, doubted: list[tuple[str, KeptBytes]]) -> None:
-        """Forget the bytes whose probes fail. Queue the task when all probes have ended, unless
-        it needs a part that is lost."""
-        while doubted:
-            name, each = doubted[-1]
+    def _await_probes(self, task: Assignment, suspects: list[tuple[str, KeptBytes]]) -> None:
+        """Wait for the probes of a task's inputs, drop the lost inputs, and requeue the task.
+
+        If a stage part is lost, the task fails instead.
+        """
+        while suspects:
+            name, each = suspects[-1]
             assert each.probe is not None
             if not each.probe.done():
-                go_on = partial(self._await_probes, task, doubted)
-                each.probe.add_done_callback(partial(self._queue_event, go_on))
+                resume = partial(self._await_probes, task, suspects)
+                each.probe.add_done_callback(partial(self._queue_event, resume))
                 return
             error = CancelledError() if each.probe.cancelled() else each.probe.exception()
             if isinstance(each, StagePart):
                 if isinstance(error, BlockMissingError):
-                    doubted.clear()  # the probes refer to this list
+                    # The probes' callbacks refer to this list, and would keep its data alive.
+                    suspects.clear()
                     self._report(task, part_lost(task.order), None)
                     return
             elif error is not None and self._kept.get(name) is each:
                 del self._kept[name]
-            doubted.pop()
+            suspects.pop()
         self._batch.append(task)
 
     def _queue_event(self, event: Callable[[], None], future: Future[Any]) -> None:

@@ -50,18 +50,21 @@ class KeptBytes:
         end = self._offsets[-1] if length_bytes is None else offset + length_bytes
         return Slice(self.kept, offset, end)
 
-    def checksums(self, piece: Slice) -> tuple[int, int]:
-        """The running checksums before and after a slice of whole parts."""
-        first, last = (bisect_left(self._offsets, end) for end in (piece.first, piece.last))
+    def checksums(self, span: Slice) -> tuple[int, int]:
+        """Return the cumulative checksums at the start and end of a slice of whole parts."""
+        first, last = (bisect_left(self._offsets, end) for end in (span.first, span.last))
         return self._checksums[first], self._checksums[last]
 
 
-def probe(engine: Engine, doubted: Iterable[KeptBytes]) -> None:
-    """Give each a ``probe``: a call that fails if the bytes are lost. One that still runs stays."""
-    asked = [each for each in doubted if each.probe is None or each.probe.done()]
-    if asked:
-        calls = [EngineCall(_do_nothing, b"", (each.slice(0, 0),)) for each in asked]
-        for each, future in zip(asked, engine.submit(calls), strict=True):
+def probe(engine: Engine, stored: Iterable[KeptBytes]) -> None:
+    """Start a probe for each stored object: a call that fails if the object's data is lost.
+
+    Its future is stored as the object's ``probe``. A probe that is still running is reused.
+    """
+    to_probe = [each for each in stored if each.probe is None or each.probe.done()]
+    if to_probe:
+        calls = [EngineCall(_do_nothing, b"", (each.slice(0, 0),)) for each in to_probe]
+        for each, future in zip(to_probe, engine.submit(calls), strict=True):
             each.probe = future
 
 

@@ -127,7 +127,8 @@ class SiteSearch:
                 hosted = msgpack_decoder(host.HostedOutcome).decode(returned.told)
                 if not (isinstance(hosted.outcome, Failed) and hosted.outcome.is_local):
                     return returned
-                failures[hosted.site], declined_waves = hosted.outcome, 0
+                failures[hosted.site] = hosted.outcome
+                declined_waves = 0
         outcome = replace(self._first, outcome=_merge_failures([*failures.values()]))
         return Returned(msgspec.msgpack.encode(outcome), None)
 
@@ -146,12 +147,12 @@ class SiteSearch:
 
 def _merge_failures(failures: Sequence[Failed]) -> Failed:
     """Combine the failures of all sites, keeping only the records that failed on every site."""
-    with_doubts = [failed for failed in failures if failed.doubtful]
-    if not with_doubts:
+    unconfirmed = [failed for failed in failures if failed.doubtful]
+    if not unconfirmed:
         crashes = {
             failed.suspect: failed for failed in failures if failed.suspect and failed.suspect.sure
         }
         return crashes[furthest(*crashes)] if crashes else failures[0]
-    first, *others = with_doubts
+    first, *others = unconfirmed
     common = set(first.doubtful).intersection(*(failed.doubtful for failed in others))
     return replace(first, doubtful=tuple(common))

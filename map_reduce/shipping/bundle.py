@@ -461,7 +461,7 @@ class BundleBuilder:
         self.shared_after_all = frozenset(filter(self._sources.has, self._copied))
         return arrival.CodeBundle(
             {name: main[name] for name in _MAIN_ATTRIBUTES if name in main},
-            {file: sorted(pieces.items()) for file, pieces in self._lines.items()},
+            {file: sorted(snippets.items()) for file, snippets in self._lines.items()},
             settings,
             self._sources.collect(self._contents),
             {},
@@ -489,9 +489,9 @@ class BundleBuilder:
             changes = command.find_changes(names)
             for (module, *path), value in changes.items():
                 self._add_change(module, path, value)
-            for place, digest in command.digest_variables(names).items():
-                if place not in changes:
-                    digests.setdefault(place[0], {})[place[1:]] = digest
+            for variable, digest in command.digest_variables(names).items():
+                if variable not in changes:
+                    digests.setdefault(variable[0], {})[variable[1:]] = digest
         return digests
 
     def _earlier_classes(self, main: Mapping[str, Any]) -> list[bytes]:
@@ -542,8 +542,10 @@ class BundleBuilder:
                 if self._snapshot is None:
                     from map_reduce.shipping import module_state
 
-                    left = self._bytes_max - self._taken_bytes
-                    self._snapshot = module_state.Snapshot(self, left, script.assigned_by_script())
+                    free_bytes = self._bytes_max - self._taken_bytes
+                    self._snapshot = module_state.Snapshot(
+                        self, free_bytes, script.assigned_by_script()
+                    )
                 with self._in_snapshot():
                     self._snapshot.add(new)
             for module in self._dynamically_used_modules():
@@ -712,11 +714,11 @@ class BundleBuilder:
     def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
         """Store the source lines of code that is sent by value, so that tracebacks can show
         them."""
-        pieces = self._lines.setdefault(code.co_filename, {})
-        if code.co_firstlineno not in pieces:
+        snippets = self._lines.setdefault(code.co_filename, {})
+        if code.co_firstlineno not in snippets:
             lines = linecache.getlines(code.co_filename, dict(namespace))
             last = max(line or 0 for part in inner_code(code) for _, _, line in part.co_lines())
-            pieces[code.co_firstlineno] = "".join(lines[code.co_firstlineno - 1 : last])
+            snippets[code.co_firstlineno] = "".join(lines[code.co_firstlineno - 1 : last])
 
     def find_owner(self, value: Any) -> tuple[types.ModuleType, str] | None:
         """Return the user module that holds this object as a global, and the global's name.
@@ -929,9 +931,9 @@ class _TrackingPickler(ArrayPickler):
         location = self._builder.find_owner(owner)
         if location is None or location[0].__name__ == self._defining:
             return NotImplemented
-        module, its_name = location
-        self._builder.add_global(module, its_name)
-        return getattr, (DeferredCall(rebuild.get_global, (module.__name__, its_name)), name)
+        module, variable = location
+        self._builder.add_global(module, variable)
+        return getattr, (DeferredCall(rebuild.get_global, (module.__name__, variable)), name)
 
     def class_by_value(self, value: type) -> Any:
         if classes.is_sqlalchemy_model(value):
@@ -986,9 +988,9 @@ class _TrackingPickler(ArrayPickler):
             if (generator := self._builder.global_value(value)) is not value:
                 values[name] = generator
             elif (location := self._builder.find_owner(value)) is not None:
-                module, its_name = location
-                self._builder.add_global(module, its_name)
-                values[name] = DeferredCall(rebuild.get_global, (module.__name__, its_name))
+                module, variable = location
+                self._builder.add_global(module, variable)
+                values[name] = DeferredCall(rebuild.get_global, (module.__name__, variable))
             elif self._separates_globals and owner is sys.modules["__main__"]:
                 values[name] = self._builder.separate_global(value, get_sent_globals(namespace))
         return values

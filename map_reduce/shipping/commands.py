@@ -82,10 +82,10 @@ class Command:
         if not constants:
             return {}
         rest = self._select_changed(_select_data(reached, constants), _list_homes(reached))
-        whole = constants | rest
-        unpicklable = {path for path, value in whole.items() if _digest_pickle(value) is None}
+        all_changes = constants | rest
+        unpicklable = {path for path, value in all_changes.items() if _digest_pickle(value) is None}
         if not unpicklable and any(path[-1] not in on_demand for path in rest):
-            return whole
+            return all_changes
         # Workers must create the remaining values themselves. Omit the program's "initialized"
         # flags, which would make workers believe that the values already exist.
         called = {path[-1] for path in reached}
@@ -141,13 +141,13 @@ class Command:
         sent = self.find_changes(names)
         reached = self._reach(names)[0]
         data = _select_data(reached, sent)
-        in_doubt = {path: value for path, value in data.items() if not callable(value)}
-        imported = _import_afresh(self._package, _list_homes(reached)) if in_doubt else {}
+        candidates = {path: value for path, value in data.items() if not callable(value)}
+        imported = _import_afresh(self._package, _list_homes(reached)) if candidates else {}
         if not imported:
-            return in_doubt
+            return candidates
         unsent = {
             path: value
-            for path, value in in_doubt.items()
+            for path, value in candidates.items()
             if path not in imported or imported[path][0] != digest_state(value, self._package)
         }
         for path in () if is_inline else sorted(unsent):

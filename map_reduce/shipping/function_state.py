@@ -58,8 +58,8 @@ def _can_call_per_worker(value: Any) -> bool:
 
     All of a function's globals count, since it can reach them through a class or a container.
     """
-    near = [*value.__globals__.values()] if type(value) is FunctionType else [value]
-    return any(type(one).__module__ == PER_WORKER_MODULE for one in near)
+    candidates = [*value.__globals__.values()] if type(value) is FunctionType else [value]
+    return any(type(candidate).__module__ == PER_WORKER_MODULE for candidate in candidates)
 
 
 def _is_own(definition: FunctionType | type) -> bool:

@@ -260,8 +260,8 @@ class Snapshot:
             TooLarge: the reachable nodes exceed the size limit.
         """
         needed = {piece for at in reached if (piece := self._nodes[at].piece) is not None}
-        left = self._bytes_max - sum(self._writers[number].size for number in needed)
-        if left < 0:
+        free_bytes = self._bytes_max - sum(self._writers[number].size for number in needed)
+        if free_bytes < 0:
             raise state.TooLarge
         used = self._shared.union(*(writer.references.used for writer in self._writers))
         exported = defaultdict(list)
@@ -275,8 +275,8 @@ class Snapshot:
         )
         for number, (file, pickler, references, size, digest) in enumerate(self._writers):
             data = None
-            if number in needed or size <= min(left, spare_bytes):
-                left -= 0 if number in needed else size
+            if number in needed or size <= min(free_bytes, spare_bytes):
+                free_bytes -= 0 if number in needed else size
                 contained = [*references.contained.values()]
                 indexes = [0, *exported[number]] if contained else []
                 pickler.persistent_id = _no_persistent_id  # type: ignore[method-assign]
@@ -566,9 +566,9 @@ def _no_persistent_id(value: Any) -> None:
 def _is_attributes_only(value: Any) -> bool:
     """Return whether an unpicklable object can be sent attribute by attribute."""
     kind: Any = type(value)
-    is_of_python = kind.__module__.partition(".")[0] in _PROCESS_PACKAGES
+    is_process_object = kind.__module__.partition(".")[0] in _PROCESS_PACKAGES
     is_compiled = kind.__new__ is not object.__new__ and not hasattr(kind.__new__, "__code__")
-    return not is_compiled and not is_of_python and has_plain_state(value)
+    return not is_compiled and not is_process_object and has_plain_state(value)
 
 
 def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
@@ -584,9 +584,10 @@ def _import_made_test(form: int, owner: Any) -> Callable[[Any, Any], bool]:
             and name.endswith("_")
             and not (name == "_value_" and type(value) in (list, dict, set))
         )
-    if form == state.INSTANCE:  # a ServerInterface lists those of its session
-        own = inspect.getattr_static(type(owner), "_MAP_REDUCE_UNSENT", ())
-        return lambda name, value: name in own
+    if form == state.INSTANCE:
+        # ServerInterface uses this attribute to exclude the attributes of its session.
+        excluded = inspect.getattr_static(type(owner), "_MAP_REDUCE_UNSENT", ())
+        return lambda name, value: name in excluded
     if form != state.CLASS:
         return lambda key, value: False
     packages = ownership.managing_packages(owner)

@@ -110,10 +110,10 @@ class ModuleSources:
 
     def stream_paths(self) -> list[str]:
         """Return the standard stream paths, such as /dev/stdout, that appear in the code."""
-        texts = " ".join(
+        strings = " ".join(
             text for code in self._codes for text in names_and_strings_in(code) if "/" in text
         )
-        return [path for path in STREAM_PATHS if path in texts]
+        return [path for path in STREAM_PATHS if path in strings]
 
     def collect(self, contents: Mapping[str, Mapping[str, bytes]]) -> list[ModuleSource]:
         """Return all collected modules, starting with the already imported ones in import order.
@@ -155,7 +155,7 @@ class ModuleSources:
             spec = module.__spec__
             file = getattr(module, "__file__", None)
             folders = package_folders(module) or None
-        packed = b"", b""
+        compressed = b"", b""
         if file is not None:
             module_text = (
                 None if spec is None else _read_module(name, spec.loader, _file_stamp(file))
@@ -168,13 +168,13 @@ class ModuleSources:
                 return
             self._codes.append(module_text.code)
             self._follow(module_text, name if folders else name.rpartition(".")[0])
-            packed = module_text.packed_code, module_text.packed_text
+            compressed = module_text.packed_code, module_text.packed_text
         elif not folders:
             # A module with neither a file nor folders was created at run time.
             self.sourceless[name] = module  # type: ignore[assignment]
             return
         listed = None if folders is None else [os.path.abspath(folder) for folder in folders]
-        self._found[name] = ModuleSource(name, file, listed, *packed, {}, module is not None)
+        self._found[name] = ModuleSource(name, file, listed, *compressed, {}, module is not None)
 
     def _follow(self, module_text: _ModuleText, package: str) -> None:
         names = [name for statement in module_text.imports for name in statement.modules(package)]
@@ -197,12 +197,12 @@ def read_own_source(name: str) -> str | None:
 
 def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
     """Like ``importlib.util.find_spec``, but without importing the parent packages."""
-    above, _, _ = name.rpartition(".")
+    parent, _, _ = name.rpartition(".")
     path = None
-    if above:
-        if (package := sys.modules.get(above)) is not None:
+    if parent:
+        if (package := sys.modules.get(parent)) is not None:
             path = package_folders(package)
-        elif (spec := _find_spec(above)) is not None:
+        elif (spec := _find_spec(parent)) is not None:
             path = spec.submodule_search_locations
         if not path:
             return None

@@ -166,18 +166,18 @@ def changed_by_script() -> Iterator[tuple[AttributePath, Any]]:
         resolved = _resolve_path(globals_, owner, use, imported) if owner else None
         if resolved is None:
             continue
-        place, value = resolved
+        target, value = resolved
         if use is NameUse.SETS or (
             type(value) in _CONTAINERS and (changes or path[-1] in MUTATING_METHODS)
         ):
-            yield place, value
+            yield target, value
         elif not changes and issubclass(type(value), type):
-            yield from _user_registrations(place, value)
+            yield from _user_registrations(target, value)
         elif path[-1] == "register" and (dispatched := dispatch_implementations(value)) is not None:
             user_entries = {
                 kind: item for kind, item in dispatched[1].items() if _is_user_object(item)
             }
-            yield place, DeferredCall(rebuild.register_implementations, (value, user_entries))
+            yield target, DeferredCall(rebuild.register_implementations, (value, user_entries))
 
     names = {name for _, code in used for part in inner_code(code) for name in part.co_names}
     # In a console, the history may be incomplete, so assume that anything was registered.
@@ -235,20 +235,22 @@ def _changed_by_setup_call(
 
 
 def _set_by_name(
-    names: Mapping[str, Any], path: AttributePath, texts: set[str]
+    names: Mapping[str, Any], path: AttributePath, strings: set[str]
 ) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the attributes of this module or class that have one of these texts as their name."""
+    """Yield the attributes of the module or class at ``path`` whose names are in ``strings``."""
     resolved = _resolve_path(names, path, NameUse.READS, {})
     if resolved is not None and issubclass(type(resolved[1]), type | types.ModuleType):
-        place, owner = resolved
-        for name in texts & vars(owner).keys():
-            yield (*place, name), vars(owner)[name]
+        owner_path, owner = resolved
+        for name in strings & vars(owner).keys():
+            yield (*owner_path, name), vars(owner)[name]
 
 
-def _module_aliases(texts: set[str]) -> dict[str, types.ModuleType | None]:
-    """Return the modules that have one of these texts as a further name; None for a name that
-    cannot be imported, because the script prevents it."""
-    modules = {name: sys.modules[name] for name in texts & sys.modules.keys()}
+def _module_aliases(strings: set[str]) -> dict[str, types.ModuleType | None]:
+    """Return the ``sys.modules`` entries named in ``strings`` that are aliases of other modules.
+
+    The value is None for a name whose import the script has blocked.
+    """
+    modules = {name: sys.modules[name] for name in strings & sys.modules.keys()}
     return {name: item for name, item in modules.items() if getattr(item, "__name__", "") != name}
 
 
@@ -273,20 +275,20 @@ def _containers_used_by(function: Any, depth: int = 2) -> Iterator[tuple[Attribu
     holders: list[Any] = [owner, *(vars(owner).get(name) for name in used)]
     for holder in (*holders, *(function.__defaults__ or ())):
         if issubclass(type(holder), types.ModuleType):
-            place: AttributePath = (holder.__name__,)
+            holder_path: AttributePath = (holder.__name__,)
         elif issubclass(type(holder), type):
-            place = (holder.__module__, *holder.__qualname__.split("."))
-            yield from _user_registrations(place, holder)
+            holder_path = (holder.__module__, *holder.__qualname__.split("."))
+            yield from _user_registrations(holder_path, holder)
         else:
             continue
-        if _is_excluded(place[0]) or is_user_module(sys.modules.get(place[0])):
+        if _is_excluded(holder_path[0]) or is_user_module(sys.modules.get(holder_path[0])):
             continue
         for name in used & vars(holder).keys():
             value = vars(holder)[name]
             kind = type(value)
             is_own_kind = holder is owner and kind.__module__ == owner.__name__
             if kind in (*_CONTAINERS, threading.local) or (is_own_kind and has_plain_state(value)):
-                yield (*place, name), value
+                yield (*holder_path, name), value
             elif SETUP_FUNCTION_NAME.match(name):
                 yield from _containers_used_by(getattr(value, "__func__", value), depth - 1)
 
@@ -400,16 +402,16 @@ def _is_user_object(value: Any) -> bool:
     return kind == "unittest.mock" or is_user_module(sys.modules.get(kind))
 
 
-def _user_registrations(place: AttributePath, kind: type) -> Iterator[tuple[AttributePath, Any]]:
-    """Yield the dicts of a class that hold the user's own functions or classes."""
+def _user_registrations(path: AttributePath, kind: type) -> Iterator[tuple[AttributePath, Any]]:
+    """Yield the user's registrations with a class: dict entries and virtual subclasses."""
     for name, container in [*vars(kind).items()]:
         if type(container) is dict and any(map(_is_user_object, [*container.values()])):
-            yield (*place, name), _user_entries((*place, name), container)
+            yield (*path, name), _user_entries((*path, name), container)
     if issubclass(type(kind), abc.ABCMeta):
         subclasses = [reference() for reference in abc._get_dump(kind)[0]]  # type: ignore[attr-defined]
         added = [item for item in subclasses if item is not None and _is_registered(item)]
         if added:
-            yield place, DeferredCall(rebuild.register_subclasses, (kind, added))
+            yield path, DeferredCall(rebuild.register_subclasses, (kind, added))
 
 
 def _is_registered(kind: type) -> bool:
@@ -419,12 +421,13 @@ def _is_registered(kind: type) -> bool:
     return _is_user_object(kind) or (root != "builtins" and root in sys.stdlib_module_names)
 
 
-def _user_entries(place: AttributePath, value: Any) -> Any:
-    """Return what adds the user's own entries to a dict; other values as they are."""
+def _user_entries(path: AttributePath, value: Any) -> Any:
+    """Return a deferred call that adds the user's entries to a dict, or ``value`` if it has
+    none."""
     user_entries = (
         {k: v for k, v in [*value.items()] if _is_user_object(v)} if type(value) is dict else {}
     )
-    return DeferredCall(rebuild.add_entries, (place, user_entries)) if user_entries else value
+    return DeferredCall(rebuild.add_entries, (path, user_entries)) if user_entries else value
 
 
 def _resolve_path(
@@ -439,21 +442,21 @@ def _resolve_path(
     """
     value: Any = names.get(path[0])
     if issubclass(type(value), type):
-        place: AttributePath = (value.__module__, *value.__qualname__.split("."))
+        target: AttributePath = (value.__module__, *value.__qualname__.split("."))
     elif issubclass(type(value), types.ModuleType):
-        place = (value.__name__,)
+        target = (value.__name__,)
     elif id(value) in imported:
-        place = imported[id(value)]
+        target = imported[id(value)]
     elif issubclass(type(value), types.FunctionType) and use is NameUse.READS:
-        place = (value.__module__, value.__name__)
+        target = (value.__module__, value.__name__)
     else:
         return None
-    module = sys.modules.get(place[0])
-    if module is None or place[0] in MAIN_NAMES:
+    module = sys.modules.get(target[0])
+    if module is None or target[0] in MAIN_NAMES:
         return None
-    if _is_excluded(place[0]) and not (
+    if _is_excluded(target[0]) and not (
         use is NameUse.SETS
-        and place[0] in _PATCHABLE_PROCESS_MODULES
+        and target[0] in _PATCHABLE_PROCESS_MODULES
         and path[-1] not in _INTERPRETER_ATTRIBUTES
     ):
         return None
@@ -468,13 +471,13 @@ def _resolve_path(
             is_deleted = (
                 use is NameUse.SETS
                 and number == len(path)
-                and not is_user_module(sys.modules.get(place[0]))
+                and not is_user_module(sys.modules.get(target[0]))
             )
-            return ((*place, name), MISSING) if is_deleted else None
-        place = (value.__name__,) if issubclass(type(value), types.ModuleType) else (*place, name)
+            return ((*target, name), MISSING) if is_deleted else None
+        target = (value.__name__,) if issubclass(type(value), types.ModuleType) else (*target, name)
         if issubclass(type(value), staticmethod | classmethod):
             break
-    return None if is_user_module(sys.modules.get(place[0])) else (place, value)
+    return None if is_user_module(sys.modules.get(target[0])) else (target, value)
 
 
 def _get_attribute(owner: Any, name: str, is_set: bool, is_last: bool) -> Any:

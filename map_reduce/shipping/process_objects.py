@@ -50,10 +50,10 @@ def reseed_generator(value: Any) -> DeferredCall | None:
 
 
 def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Any:
-    nothing = contextvars.Context()
+    empty_context = contextvars.Context()
     values = {}
     with contextlib.suppress(LookupError):
-        values["default"] = nothing.run(variable.get)
+        values["default"] = empty_context.run(variable.get)
     with contextlib.suppress(LookupError):
         values["value"] = variable.get()
     return rebuild.make_context_variable, (variable.name, values)
@@ -74,10 +74,10 @@ def reduce_thread_local(local: Any) -> Any:
 def _reduce_thread_pool(pool: Any) -> Any:
     if sys.version_info >= (3, 14):
         context = pool._create_worker_context()
-        first = (context.initializer, context.initargs)
+        initializer = (context.initializer, context.initargs)
     else:
-        first = (pool._initializer, pool._initargs)
-    return type(pool), (pool._max_workers, pool._thread_name_prefix, *first)
+        initializer = (pool._initializer, pool._initargs)
+    return type(pool), (pool._max_workers, pool._thread_name_prefix, *initializer)
 
 
 def _reduce_process_pool(pool: Any) -> Any:

@@ -125,23 +125,22 @@ def _parse_statements(
         if not isinstance(node, ast.ClassDef | ast.Assign | ast.AnnAssign) or defined == [None]:
             continue
         compiled = compile(ast.Module([node], []), file, "exec", flags, True)
-        at_once: set[str] = set()
-        later: set[str] = set()
+        immediate: set[str] = set()
+        deferred: set[str] = set()
         for part in inner_code(compiled):
             runs_later = is_function_body(part) and part.co_name[0] != "<"
-            (later if runs_later else at_once).update(part.co_names)
+            (deferred if runs_later else immediate).update(part.co_names)
         annotations = [
             item.annotation for item in ast.walk(node) if isinstance(item, ast.AnnAssign)
         ]
-        within = [part for annotation in annotations for part in ast.walk(annotation)]
-        at_once |= {
-            item.id for item in within if isinstance(item, ast.Name)
-        }  # they can be postponed
-        texts = [item.value for item in ast.walk(node) if isinstance(item, ast.Constant)]
-        later |= {word for text in texts for word in re.findall(r"\w+", str(text))}
-        packed = marshal.dumps(compiled)
+        # Postponed annotations are not compiled, so take their names from the syntax tree.
+        annotation_nodes = [part for annotation in annotations for part in ast.walk(annotation)]
+        immediate |= {item.id for item in annotation_nodes if isinstance(item, ast.Name)}
+        constants = [item.value for item in ast.walk(node) if isinstance(item, ast.Constant)]
+        deferred |= {word for constant in constants for word in re.findall(r"\w+", str(constant))}
+        marshalled = marshal.dumps(compiled)
         statement = ScriptStatement(
-            packed, (number, node.lineno), frozenset(at_once), frozenset(later - at_once)
+            marshalled, (number, node.lineno), frozenset(immediate), frozenset(deferred - immediate)
         )
         statements.update(dict.fromkeys(filter(None, defined), statement))
     return statements

@@ -108,19 +108,19 @@ def advice_for_function(sentence: str) -> str:
     if "(a module), which has the global" in sentence:
         return "Import the names that you use, not the whole module: from … import …"
     names = sentence.rpartition("(")[2].lower()
-    opened = ("connection", "socket", "file", "io", "client", "session", "cursor", "reader")
-    verb = "Open" if any(word in names for word in opened) else "Create"
-    advice = f"{verb} it inside the function instead."
+    openable = ("connection", "socket", "file", "io", "client", "session", "cursor", "reader")
+    verb = "Open" if any(word in names for word in openable) else "Create"
+    hint = f"{verb} it inside the function instead."
     variables = re.findall(r"uses the global '(\w+)'", sentence)
     if variables and (expression := script.find_expression(variables[-1])) is not None:
         name = variables[-1]
-        advice += (
+        hint += (
             f" To {verb.lower()} it only once in each worker process, put this in its place, and "
             f"write {name}() in the function:\n\n"
             "    from map_reduce import per_worker\n\n"
             f"    @per_worker\n    def {name}():\n        return {expression}\n"
         )
-    return advice
+    return hint
 
 
 def pickling_error(value: Any, dumps: Callable[[Any], bytes]) -> Exception | None:

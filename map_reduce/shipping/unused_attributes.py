@@ -70,14 +70,14 @@ def drop_unused_attributes(
     for owner in {id(owner): owner for owner in owners}.values():
         own_methods = [method.__func__ for method in methods if method.__self__ is owner]
         used = _names_used(type(owner), [*own_methods, *local])
-        left = [
+        dropped = [
             name
             for name, value in [*vars(owner).items()]
             if name not in used and not pickles(value)
         ]
-        if left:
+        if dropped:
             bare[id(owner)] = stripped = copy.copy(owner)
-            for name in left:
+            for name in dropped:
                 del vars(stripped)[name]
     if not bare:
         return None

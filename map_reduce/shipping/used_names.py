@@ -70,12 +70,12 @@ def string_constants(codes: Iterable[tuple[Any, types.CodeType]]) -> set[str]:
     constants = [
         constant for _, code in codes for part in inner_code(code) for constant in part.co_consts
     ]
-    texts = {
-        text
+    values = {
+        value
         for constant in constants
-        for text in (constant if type(constant) is tuple else (constant,))
+        for value in (constant if type(constant) is tuple else (constant,))
     }
-    return {text for text in texts if type(text) is str and not text.startswith("__")}
+    return {value for value in values if type(value) is str and not value.startswith("__")}
 
 
 @functools.lru_cache(maxsize=1 << 14)
