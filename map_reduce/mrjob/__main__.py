@@ -1,4 +1,4 @@
-"""Runs a program, or its tests, with this package in the place of ``mrjob``."""
+"""Runs an mrjob program, or its tests, with this package substituted for ``mrjob``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Runs a program that imports mrjob, unchanged. For its tests: -m unittest, or -m 
 
 
 def main(arguments: list[str]) -> int:
-    """Run a script or a module as Python would. Returns the exit status, unless that exits."""
+    """Run a script or module as Python would, and return the exit status unless it exits itself."""
     install_stand_in("mrjob", "map_reduce.mrjob")
     match arguments:
         case ["-h" | "--help", *_]:
@@ -32,7 +32,8 @@ def main(arguments: list[str]) -> int:
             if not os.path.exists(script):
                 return _refuse(f"map-reduce: there is no program {script!r} in {os.getcwd()!r}")
             if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):
-                del sys.path[0]  # the current folder, which Python adds for -m
+                # Remove the current directory, which Python adds to the path for -m.
+                del sys.path[0]
             sys.path.insert(0, os.path.dirname(os.path.realpath(script)))
             sys.argv = arguments
             runpy.run_path(os.path.abspath(script), run_name="__main__")

@@ -1,7 +1,7 @@
-"""Runs a shell command of a step as a filter for the lines of a task.
+"""Pipes a task's lines through a step's shell command.
 
-A thread reads all output of a command, so neither side blocks the other. A command runs as long as
-its task, and starts before the first line.
+Background threads read all of the command's output, so neither side can block the other. The
+command starts before the first line and runs for the duration of its task.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from map_reduce.system import refuse_on_windows
 from map_reduce.util.running_task import running_task
 
 ERROR_LINES = 10
-"""How many of a command's last error lines are added to the message if it fails."""
+"""Number of trailing stderr lines to include in the error message if a command fails."""
 
 
 _COUNTER_LINE = re.compile(rb"reporter:counter:([^,]+),([^,]+),(-?\d+)\s*$")
@@ -29,11 +29,11 @@ _STATUS_PREFIX = b"reporter:status:"
 
 
 class ShellCommand:
-    """A shell command for one task.
+    """A shell command that filters the lines of one task.
 
     Args:
-        text: the text of the command.
-        may_fail: whether to ignore its exit status, as in a pipe.
+        text: the command line.
+        may_fail: whether to ignore the exit status, as a shell does in the middle of a pipeline.
     """
 
     def __init__(self, text: str, *, may_fail: bool = False) -> None:
@@ -45,7 +45,8 @@ class ShellCommand:
         self._process: subprocess.Popen[bytes] | None = None
         self._threads: list[threading.Thread] = []
         self._task = running_task()
-        self._reads = True  # until it closes its input
+        # This becomes false once the command has closed its standard input.
+        self._reads = True
 
     def start(self) -> Iterable[bytes]:
         refuse_on_windows("a step with a shell command")
@@ -70,15 +71,15 @@ class ShellCommand:
         if self._reads:
             try:
                 self._process.stdin.write(line + b"\n")
-            except BrokenPipeError:  # for example ``head``, which has read enough
+            except BrokenPipeError:  # A command such as ``head`` can stop reading early.
                 self._reads = False
         return self._drain_output()
 
     def end(self) -> Iterator[bytes]:
-        """Close the command's input. Returns the rest of its output.
+        """Close the command's input, wait for it to exit, and return its remaining output.
 
         Raises:
-            RuntimeError: the command has failed.
+            RuntimeError: the command failed.
         """
         process = self._process
         assert process is not None

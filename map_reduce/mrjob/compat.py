@@ -1,7 +1,7 @@
-"""Reads the settings of a job for programs.
+"""Gives programs access to Hadoop-style job settings (``jobconf``).
 
-Hadoop passes settings to tasks as environment variables, with ``_`` for special characters. Some
-settings have an old and a new name, and both work.
+Hadoop passes settings to tasks as environment variables, replacing special characters with ``_``.
+Some settings have both an old and a new name, and either one works.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _RENAMED = {
 
 
 def jobconf_aliases(setting: str) -> tuple[str, ...]:
-    """The setting's name, and its other name if it has two."""
+    """Return a setting's name, followed by its old or new alias if it has one."""
     others = [
         new if setting == old else old for old, new in _RENAMED.items() if setting in (old, new)
     ]
@@ -43,7 +43,7 @@ def jobconf_aliases(setting: str) -> tuple[str, ...]:
 
 
 def jobconf_to_env(settings: Mapping[str, Any]) -> dict[str, str]:
-    """The environment variables for these settings."""
+    """Convert job settings to environment variables, including those for their aliases."""
     return {
         re.sub(r"\W", "_", name): str(value).lower() if isinstance(value, bool) else str(value)
         for setting, value in settings.items()
@@ -52,8 +52,10 @@ def jobconf_to_env(settings: Mapping[str, Any]) -> dict[str, str]:
 
 
 def jobconf_from_env(variable: str, default: Any = None) -> Any:
-    """A setting of the job, inside a task. For example, ``mapreduce.map.input.file`` is the file of
-    the current line."""
+    """Look up a job setting from within a task.
+
+    For example, ``mapreduce.map.input.file`` is the file that the current line came from.
+    """
     for name in jobconf_aliases(variable):
         if (value := os.environ.get(re.sub(r"\W", "_", name))) is not None:
             return value
@@ -61,7 +63,7 @@ def jobconf_from_env(variable: str, default: Any = None) -> Any:
 
 
 def jobconf_from_dict(jobconf: Mapping[str, Any], name: str, default: Any = None) -> Any:
-    """The value of a setting in ``jobconf``, under either name."""
+    """Look up a setting in ``jobconf`` under either its old or its new name."""
     return next((jobconf[known] for known in jobconf_aliases(name) if known in jobconf), default)
 
 
@@ -72,17 +74,20 @@ def _version_key(version: str) -> list[int]:
 
 
 def version_gte(version: str, cmp_version_str: str) -> bool:
-    """Whether the first version is the second one, or a later one."""
+    """Return whether ``version`` is equal to or newer than ``cmp_version_str``."""
     return _version_key(version) >= _version_key(cmp_version_str)
 
 
 def uses_yarn(version: str) -> bool:
-    """Whether this version of Hadoop has YARN: 0.23, and all from 2 on."""
+    """Return whether a Hadoop version includes YARN, as 0.23 and all versions from 2 onward do."""
     return version_gte(version, "0.23") and _version_key(version)[0] != 1
 
 
 def map_version(version: str, version_map: Mapping[str, Any] | Sequence[tuple[Any, Any]]) -> Any:
-    """The value for the latest version that is not after ``version``, else for the earliest."""
+    """Return the entry of ``version_map`` for the newest version that is at most ``version``.
+
+    If all versions in the map are newer, return the entry for the oldest.
+    """
     values = {str(since): value for since, value in dict(version_map).items()}
     if not values:
         raise ValueError("there are no versions to choose from")
@@ -92,7 +97,7 @@ def map_version(version: str, version_map: Mapping[str, Any] | Sequence[tuple[An
 
 
 def translate_jobconf(variable: str, version: str) -> str:
-    """The name that a setting has in this version of Hadoop."""
+    """Return the name that the given Hadoop version uses for a setting."""
     wants_new = version_gte(version, "2")
     for old, new in _RENAMED.items():
         if variable in (old, new):
@@ -101,14 +106,14 @@ def translate_jobconf(variable: str, version: str) -> str:
 
 
 def translate_jobconf_for_all_versions(variable: str) -> list[str]:
-    """All names of a setting, sorted."""
+    """Return a sorted list of all names of a setting."""
     return sorted(jobconf_aliases(variable))
 
 
 def translate_jobconf_dict(
     jobconf: Mapping[str, Any], hadoop_version: str | None = None
 ) -> dict[str, Any]:
-    """The settings, also under their names in this version of Hadoop, or in all versions."""
+    """Return a copy of the settings with their aliases for one Hadoop version, or all, added."""
     added = {
         name: value
         for setting, value in jobconf.items()

@@ -1,6 +1,6 @@
 """Reads the configuration file ``mrjob.conf``.
 
-``mrjob.conf`` has the user's settings for all programs, grouped by where these run::
+``mrjob.conf`` holds the user's settings for all programs, grouped by runner::
 
     include: base.conf
     runners:
@@ -8,8 +8,8 @@
         cmdenv: {TZ: Europe/Paris}
         upload_files: [$DATA/stop_words.txt]
 
-It is searched for in mrjob's usual places, and has the same format. Included files come first,
-lists are joined, and a value tagged ``!clear`` replaces all earlier ones.
+The search path and the format are the same as in mrjob. Included files are applied first, lists are
+concatenated, and a value tagged with ``!clear`` replaces all earlier values.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ DEFAULT_PATHS = ("~/.mrjob.conf", "/etc/mrjob.conf")
 
 
 ADDRESS_RUNNER = "hadoop"
-"""The runner whose options apply if ``-r`` is a cluster's address."""
+"""The runner whose ``mrjob.conf`` options apply if ``-r`` is given a cluster's address."""
 
 
 @dataclass(frozen=True)
 class RunnerConf:
-    """The options of one runner.
+    """The options that ``mrjob.conf`` sets for one runner.
 
     Attributes:
-        ignored: the options without effect here, with their files; "" if there are none.
+        ignored: a description of the options that have no effect here and the files that set them,
+            or "" if there are none.
     """
 
     cmdenv: dict[str, str] = field(default_factory=dict)
@@ -58,7 +59,7 @@ class RunnerConf:
 
 
 class Cleared(NamedTuple):
-    """A value that replaces all earlier ones."""
+    """A configuration value tagged with ``!clear``, which replaces all earlier values."""
 
     value: Any
 
@@ -67,14 +68,15 @@ ClearedValue = Cleared
 
 
 def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
-    """Read the options for programs that run at ``where``.
+    """Read and merge the ``mrjob.conf`` options for a runner.
 
     Args:
         where: the value of ``-r``.
-        paths: files to read; later ones override earlier ones. None: the usual one.
+        paths: the files to read, where later files override earlier ones. None selects the default
+            file.
 
     Raises:
-        ConfigError: a file cannot be read, or an option has a wrong value.
+        ConfigError: a file cannot be read, or an option has an invalid value.
     """
     section = where or EMBEDDED[0]
     if section not in (*EMBEDDED, *CLUSTERS):
@@ -99,7 +101,7 @@ def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
 
 
 def find_mrjob_conf() -> str | None:
-    """The first of the usual files that exists, or None."""
+    """Return the first existing file on the ``mrjob.conf`` search path, or None."""
     places = map(expand_path, combine_lists(os.environ.get(CONF_VARIABLE) or None, DEFAULT_PATHS))
     return next(filter(os.path.exists, places), None)
 
@@ -107,7 +109,7 @@ def find_mrjob_conf() -> str | None:
 def load_opts_from_mrjob_confs(
     runner_alias: str, conf_paths: Sequence[str] | None = None
 ) -> list[tuple[str | None, Mapping[str, Any]]]:
-    """Each file with its options for a runner, after the files that it includes."""
+    """Return a (path, runner options) pair for each file, with included files listed first."""
     if conf_paths is None and not (conf_paths := combine_lists(find_mrjob_conf())):
         return [(None, {})]
     seen: set[str] = set()
@@ -118,12 +120,12 @@ def load_opts_from_mrjob_confs(
 def load_opts_from_mrjob_conf(
     runner_alias: str, conf_path: str | None = None
 ) -> list[tuple[str | None, Mapping[str, Any]]]:
-    """The same for one file; by default the usual one."""
+    """Like :func:`load_opts_from_mrjob_confs`, for a single file. None selects the default file."""
     return load_opts_from_mrjob_confs(runner_alias, None if conf_path is None else [conf_path])
 
 
 def dump_mrjob_conf(conf: Mapping[str, Any], f: Any) -> None:
-    """Write a configuration to an open text file, as JSON, which is YAML too."""
+    """Write a configuration to an open text file as JSON, which is also valid YAML."""
     if "Cleared(" in repr(conf):
         raise ConfigError("dump_mrjob_conf cannot write !clear; write that file as text")
     json.dump(conf, f, indent=2)
@@ -131,12 +133,12 @@ def dump_mrjob_conf(conf: Mapping[str, Any], f: Any) -> None:
 
 
 def combine_values(*values: Any) -> Any:
-    """The last value that is not None."""
+    """Return the last value that is not None."""
     return next((value for value in reversed(values) if value is not None), None)
 
 
 def combine_lists(*seqs: Any) -> list[Any]:
-    """Join sequences. None is left out, and a string or any other single value is one item."""
+    """Concatenate sequences, skipping None. A string or other single value counts as one item."""
     joined: list[Any] = []
     for seq in seqs:
         if isinstance(seq, Iterable) and not isinstance(seq, str | bytes | dict):
@@ -147,13 +149,13 @@ def combine_lists(*seqs: Any) -> list[Any]:
 
 
 def combine_cmds(*cmds: Any) -> list[str] | None:
-    """The words of the last command that is not None."""
+    """Return the last command that is not None, as a list of arguments."""
     last = combine_values(*cmds)
     return None if last is None else shlex_split(last) if isinstance(last, str) else [*last]
 
 
 def combine_dicts(*dicts: Mapping[Any, Any] | None) -> dict[Any, Any]:
-    """Merge dicts; later values win, and a cleared None removes its key."""
+    """Merge dicts. Later values take precedence, and ``Cleared(None)`` removes its key."""
     merged = {key: value for each in dicts for key, value in (each or {}).items()}
     return {
         key: value.value if isinstance(value, Cleared) else value
@@ -163,7 +165,7 @@ def combine_dicts(*dicts: Mapping[Any, Any] | None) -> dict[Any, Any]:
 
 
 def combine_envs(*envs: Mapping[str, Any] | None) -> dict[str, str]:
-    """Merge environment variables. Paths are joined, the later ones first."""
+    """Merge several environments. Later values of ``*PATH`` variables are prepended."""
     return functools.reduce(merge_variables, filter(None, envs), {})
 
 
@@ -171,7 +173,7 @@ combine_local_envs = combine_envs
 
 
 def combine_jobconfs(*jobconfs: Mapping[str, Any] | None) -> dict[str, str]:
-    """Merge settings, and write their values as Hadoop does. None removes a setting."""
+    """Merge job settings and format their values as Hadoop does. None removes a setting."""
     return {
         name: str(value).lower() if isinstance(value, bool) else str(value)
         for name, value in combine_dicts(*jobconfs).items()
@@ -180,18 +182,19 @@ def combine_jobconfs(*jobconfs: Mapping[str, Any] | None) -> dict[str, str]:
 
 
 def combine_paths(*paths: str | None) -> str | None:
-    """The last path that is not None, with its ``~`` and variables replaced."""
+    """Return the last path that is not None, with ``~`` and environment variables expanded."""
     last = combine_values(*paths)
     return None if last is None else expand_path(last)
 
 
 def combine_path_lists(*path_seqs: Any) -> list[str]:
-    """Join lists of paths, and replace ``~``, variables and patterns."""
+    """Concatenate lists of paths, expanding ``~``, environment variables and glob patterns."""
     return _merge_paths(None, combine_lists(*path_seqs))
 
 
 def combine_opts(combiners: Mapping[str, Any], *opts_list: Any) -> dict[str, Any]:
-    """Merge options, each by its function in ``combiners``, or by :func:`combine_values`."""
+    """Merge option dicts, using each option's function in ``combiners`` or
+    :func:`combine_values`."""
     values: dict[str, list[Any]] = {}
     for opts in opts_list:
         for name, value in (opts or {}).items():
@@ -201,7 +204,7 @@ def combine_opts(combiners: Mapping[str, Any], *opts_list: Any) -> dict[str, Any
 
 
 def merge_variables(former: Mapping[str, str], later: Mapping[str, Any]) -> dict[str, str]:
-    """Merge environment variables. Paths are joined, the later ones first."""
+    """Merge two environments. Values of ``*PATH`` variables in ``later`` are prepended."""
     joined = dict(former)
     for name, value in later.items():
         if isinstance(value, Cleared):
@@ -273,13 +276,13 @@ _MERGERS: Mapping[str, Callable[[Any, Any], Any]] = {
     "label": _merge_text,
     "num_cores": _merge_number,
 }
-"""The options that have an effect here, each with the function that merges a later value."""
+"""Maps each supported option to the function that merges a later value into an earlier one."""
 
 
 def _read_sections(
     path: str, section: str, seen: set[str]
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield a runner's options in a file, after those of the files that it includes."""
+    """Yield (path, runner options) for each file that a file includes, and then for the file."""
     real_path = os.path.realpath(path)
     if real_path in seen:
         return
@@ -303,7 +306,7 @@ def _check_mapping(path: str, value: Any) -> Mapping[str, Any]:
 
 
 def _move_clear_tags(items: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
-    """Handle the tag in front of names."""
+    """Move ``!clear`` tags from a mapping's keys to the corresponding values."""
     for name, value in items:
         if isinstance(name, Cleared):
             yield name.value, value if isinstance(value, Cleared) else Cleared(value)
@@ -320,7 +323,8 @@ def _parse_file(path: str) -> Any:
     try:
         return json.loads(text)
     except ValueError:
-        pass  # it is YAML
+        # The file is not JSON, so try YAML.
+        pass
     try:
         import yaml
     except ImportError:
@@ -330,7 +334,7 @@ def _parse_file(path: str) -> Any:
         ) from None
 
     class ConfLoader(yaml.SafeLoader):  # type: ignore[misc, unused-ignore]
-        """A YAML loader that knows the tag ``!clear``."""
+        """A YAML loader that supports the ``!clear`` tag."""
 
     def cleared(loader: Any, node: Any) -> Cleared:
         if isinstance(node, yaml.MappingNode):

@@ -1,4 +1,4 @@
-"""Defines ``runner.fs``, with which scripts handle files on this machine and in stores."""
+"""Defines ``runner.fs``, which lets scripts access local files and remote storage."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from map_reduce.readers.storage.local import is_address
 
 
 class Filesystem:
-    """Files by path or address. A pattern or a folder stands for all files in its matches."""
+    """File operations on paths and URLs. Glob patterns and folders expand to all their files."""
 
     def can_handle_path(self, path: str) -> bool:
-        """True: a store that cannot be used says so when it is asked."""
+        """Always return True. Unsupported storage raises an error when it is accessed."""
         return True
 
     def join(self, path: str, *paths: str) -> str:
-        """Join the parts of a path. An address among them begins it anew."""
+        """Join path components. A component that is a URL discards the preceding ones."""
         for part in paths:
             path = part if is_address(part) else posixpath.join(path, part)
         return path
 
     def ls(self, path_glob: str) -> Iterator[str]:
-        """Yield the files, in the order of their names."""
+        """Yield the matching files, recursively and sorted by name."""
         for match in _matches(path_glob):
             if store := _store_of(match):
                 keys = store.files.find(store.path)
@@ -44,15 +44,15 @@ class Filesystem:
                 yield f"file://{match}" if is_address(path_glob) else match
 
     def exists(self, path_glob: str) -> bool:
-        """Whether a file or a folder matches."""
+        """Return whether any file or folder matches the pattern."""
         return bool(_matches(path_glob))
 
     def du(self, path_glob: str) -> int:
-        """The size of the files together, in bytes."""
+        """Return the total size of the matching files, in bytes."""
         return sum(map(_size, self.ls(path_glob)))
 
     def cat(self, path_glob: str) -> Iterator[bytes]:
-        """Yield the unpacked bytes of the files in pieces, and ``b""`` between two files."""
+        """Yield the decompressed contents of the matching files in chunks, separated by ``b""``."""
         for number, path in enumerate(self.ls(path_glob)):
             if number:
                 yield b""
@@ -60,7 +60,7 @@ class Filesystem:
                 yield from decompress(file, path)
 
     def md5sum(self, path: str) -> str:
-        """The MD5 digest of a file, in hexadecimal digits."""
+        """Return a file's MD5 digest as a hexadecimal string."""
         digest = hashlib.md5(usedforsecurity=False)
         with _open(path, "rb") as file:
             for chunk in to_chunks(file):
@@ -68,27 +68,27 @@ class Filesystem:
         return digest.hexdigest()
 
     def mkdir(self, path: str) -> None:
-        """Create a folder and those above it, unless they exist."""
+        """Create a folder and any missing parents. An existing folder is not an error."""
         if store := _store_of(path):
             store.files.makedirs(store.path, exist_ok=True)
         else:
             os.makedirs(local_path(path), exist_ok=True)
 
     def put(self, src: str, path: str) -> None:
-        """Copy a file of this machine to ``path``, which includes its new name."""
+        """Copy a local file to ``path``, which must include the new file name."""
         if store := _store_of(path):
             store.files.put_file(local_path(src), store.path)
         else:
             shutil.copyfile(local_path(src), local_path(path))
 
     def touchz(self, path: str) -> None:
-        """Create an empty file. Raises OSError if there is one with contents."""
+        """Create an empty file. Raise OSError if a non-empty file already exists there."""
         if self.du(path):
             raise OSError(f"{path!r} exists and is not empty")
         _open(path, "wb").close()
 
     def rm(self, path_glob: str) -> None:
-        """Delete the matching files, and the matching folders with all that is in them."""
+        """Delete the matching files and folders, recursively."""
         for match in _matches(path_glob):
             if store := _store_of(match):
                 store.files.rm(store.path, recursive=True)
@@ -99,10 +99,11 @@ class Filesystem:
 
 
 def _store_of(path: str) -> Any:
-    """The store of an address; None for a file on this machine."""
+    """Open the remote store for a URL. Return None for a local path."""
     if not is_address(local_path(path)):
         return None
-    from map_reduce.readers.storage.remote import open_store  # late: few programs need it
+    # Imported lazily because few programs need it.
+    from map_reduce.readers.storage.remote import open_store
 
     store = open_store(path, Storage())
     store.files.invalidate_cache()
@@ -110,7 +111,7 @@ def _store_of(path: str) -> Any:
 
 
 def _with_key(address: str, own_key: str, key: str) -> str:
-    """The address of another key in the store of ``address``."""
+    """Return the URL of ``key`` in the same store as ``address``, whose own key is ``own_key``."""
     return address.rstrip("/").removesuffix(own_key.rstrip("/")) + key
 
 

@@ -1,4 +1,4 @@
-"""Finds the files that a program's arguments name, and which of them are empty."""
+"""Expands a program's arguments to input files, and determines which files are empty."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from map_reduce.system.files import is_pipe_empty
 from map_reduce.util.user_warnings import warn
 
 PACKED_NOTHING_BYTES_MAX = 320
-"""An empty file that is packed has no more bytes than this, with its name in the header."""
+"""Maximum size of a compressed empty file, including the file name in its header."""
 
 
 class NamedFile(NamedTuple):
-    """An input file. If it is empty, the job has no record for it, but it needs a mapper."""
+    """An input file. An empty file yields no records, but a mapper must still run for it."""
 
     path: str
     is_empty: bool
 
 
 def find_input_files(argument: str) -> list[NamedFile]:
-    """The files of a path, address or pattern. Folders stand for all files below them.
+    """Return the files for a path, URL or glob pattern. Folders are expanded recursively.
 
     Raises:
-        InputError: there is no such file, or a store cannot be read.
+        InputError: there is no such file, or the remote storage cannot be read.
     """
     if argument == STANDARD_INPUT:
         return [NamedFile(argument, _is_standard_input_empty())]
@@ -56,7 +56,8 @@ def _local_sizes(path: str) -> dict[str, int | None]:
             elif not is_accidental_match(os.path.basename(match), os.path.basename(path)):
                 files.append(match)
         except InputMissingError:
-            if len(matches) == 1:  # among others, a folder can be empty
+            # An empty folder is an error only if it is the only match.
+            if len(matches) == 1:
                 raise
     if not files:
         raise InputMissingError(f"the pattern {path!r} matches only folders without files")
@@ -66,13 +67,14 @@ def _local_sizes(path: str) -> dict[str, int | None]:
 def _local_size(path: str) -> int | None:
     try:
         status = os.stat(path)
-    except OSError:  # the job reports it when it reads the file
+    except OSError:  # The job reports the error when it reads the file.
         return None
     return status.st_size if stat.S_ISREG(status.st_mode) and path[:6] != "/proc/" else None
 
 
 def _stored_sizes(address: str) -> dict[str, int | None]:
-    from map_reduce.client.inputs.discovery.urls import find_files  # few programs need them
+    # Imported lazily because few programs read remote files.
+    from map_reduce.client.inputs.discovery.urls import find_files
     from map_reduce.readers.storage.store_errors import FolderError
 
     below = f"{address.rstrip('/')}/**"
@@ -92,7 +94,7 @@ def _stored_sizes(address: str) -> dict[str, int | None]:
             raise error from None
     for text in found.warnings:
         warn(text)
-    # As in Hadoop, the names decide the order, also in a folder that ``save`` has written.
+    # Sort by name as Hadoop does, even for a folder that ``save`` wrote.
     return dict(sorted((file.address, None if file.error else file.size) for file in found.files))
 
 
@@ -100,13 +102,13 @@ def _is_empty(path: str, size: int | None) -> bool:
     if size and size <= PACKED_NOTHING_BYTES_MAX and is_compressed(path):
         try:
             return Filesystem().exists(path) and not any(Filesystem().cat(path))
-        except (OSError, EOFError, zlib.error):  # the job reports it when it reads the file
+        except (OSError, EOFError, zlib.error):  # The job reports the error when it reads the file.
             return False
     return size == 0
 
 
 def _is_standard_input_empty() -> bool:
-    """Wait for its first byte or its end, and read nothing."""
+    """Return whether standard input is empty. Waits for data or EOF, but consumes nothing."""
     try:
         status = os.fstat(0)
         if stat.S_ISCHR(status.st_mode) and not os.isatty(0):
@@ -114,5 +116,5 @@ def _is_standard_input_empty() -> bool:
         if stat.S_ISREG(status.st_mode):
             return not status.st_size
         return is_pipe_empty(0)
-    except OSError:  # the job reports it when it reads the input
+    except OSError:  # The job reports the error when it reads the input.
         return False

@@ -12,12 +12,12 @@ from map_reduce.util.running_task import RunningTask, running_task
 
 
 class TaskIdentity(NamedTuple):
-    """The task for which an instance is created.
+    """Identifies the task for which an ``MRJob`` instance is created.
 
     Attributes:
         role: ``mapper``, ``combiner`` or ``reducer``.
-        step: the number of the step.
-        files: the places of files that options name, by their paths on the client.
+        step: the step's index.
+        files: maps the client's path of each file option to its path in the task.
     """
 
     role: str
@@ -32,7 +32,7 @@ CURRENT_TASK: ContextVar[TaskIdentity | None] = ContextVar(
 
 @contextmanager
 def task_scope(task: TaskIdentity) -> Iterator[None]:
-    """Instances that are created inside the ``with`` block belong to this task."""
+    """Associate the ``MRJob`` instances created inside the ``with`` block with this task."""
     token = CURRENT_TASK.set(task)
     try:
         yield
@@ -42,14 +42,14 @@ def task_scope(task: TaskIdentity) -> Iterator[None]:
 
 @dataclass
 class InstanceState:
-    """The state of an instance, in a single attribute: all other names are free for the program.
+    """An ``MRJob``'s internal state, held in one attribute to avoid name clashes with subclasses.
 
     Attributes:
         task: the instance's task, or None in the script.
-        arguments: its command line.
-        file_dests: the options that name files, by their names in ``options``.
-        foreign_options: given options that are for Hadoop and others.
-        streams: the streams that a test has set.
+        arguments: the command-line arguments.
+        file_dests: the argparse destinations of the options that name files.
+        foreign_options: the given options that apply only to Hadoop or other systems.
+        streams: the standard streams that a test has substituted.
         running: the task that was running when the instance was created.
     """
 

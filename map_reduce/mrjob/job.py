@@ -1,4 +1,4 @@
-"""Defines ``MRJob``, the base class of programs."""
+"""Defines ``MRJob``, the base class of mrjob programs."""
 
 from __future__ import annotations
 
@@ -38,33 +38,34 @@ KeyValuePairs = Iterable[tuple[Any, Any]]
 
 
 class UsageError(MapReduceError):
-    """A method of ``MRJob`` was called where it cannot work."""
+    """Raised if an ``MRJob`` method is called in a context where it cannot work."""
 
 
 class MRJob:
-    """A program with its steps, options and protocols.
+    """Base class of an mrjob program, which defines its steps, options and protocols.
 
-    Define ``mapper``, ``combiner``, ``reducer`` and related methods (listed in ``step.py``), or
-    ``steps``. Scripts call ``run()``.
+    Define ``mapper``, ``combiner``, ``reducer`` and the related methods listed in ``step.py``, or
+    override ``steps``. A script starts the program by calling ``run()``.
 
     Args:
-        args: the command line; None: that of this process. Errors in a list raise ValueError.
+        args: the command-line arguments, by default those of this process. If a list is given,
+            invalid arguments raise ValueError.
     """
 
     INPUT_PROTOCOL: Any = RawValueProtocol
-    """The format of the first mapper's input."""
+    """The protocol that decodes the first mapper's input."""
 
     INTERNAL_PROTOCOL: Any = JSONProtocol
-    """The format of lines between functions."""
+    """The protocol that encodes the lines passed between mappers, combiners and reducers."""
 
     OUTPUT_PROTOCOL: Any = JSONProtocol
-    """The format of the last function's output."""
+    """The protocol that encodes the program's final output."""
 
     SORT_VALUES: bool | None = None
-    """Whether reducers get a key's values sorted by their written form."""
+    """Whether reducers receive each key's values sorted by their encoded form."""
 
     FILES: Sequence[str] = ()
-    """Files that tasks find in their working folder. Paths start at the program's folder."""
+    """Files to provide in each task's working directory, relative to the program's folder."""
 
     DIRS: Sequence[str] = ()
     ARCHIVES: Sequence[str] = ()
@@ -86,7 +87,7 @@ class MRJob:
         self.load_args(self._mrjob.arguments)
 
     def configure_args(self) -> None:
-        """Define the options. Programs add their own after calling this method."""
+        """Define the command-line options. Subclasses add their own after calling this method."""
         add_options(self.arg_parser)
 
     def load_args(self, args: Sequence[str]) -> None:
@@ -94,7 +95,8 @@ class MRJob:
         known = self.arg_parser._option_string_actions
         own, self._mrjob.foreign_options = split_foreign(args, known)
         self.options = self.arg_parser.parse_intermixed_args(own)
-        for name in ("files", "dirs", "archives"):  # also by the names of their flags
+        # Also make these options available under the names of their flags.
+        for name in ("files", "dirs", "archives"):
             vars(self.options).setdefault(name, getattr(self.options, f"upload_{name}"))
         if self.options.help:
             self.arg_parser.print_help()
@@ -108,11 +110,11 @@ class MRJob:
             setattr(self.options, dest, _localize_paths(getattr(self.options, dest), task.files))
 
     def add_passthru_arg(self, *names: str, **details: Any) -> None:
-        """Add an option, as ``ArgumentParser.add_argument`` does. Tasks get it too."""
+        """Add an option, like ``ArgumentParser.add_argument``. Its value is passed to tasks."""
         self.arg_parser.add_argument(*names, **details)
 
     def add_file_arg(self, *names: str, **details: Any) -> None:
-        """Add an option that names a file. In tasks, the option has the file's path there."""
+        """Add an option that names a file. In a task, its value is the path of the task's copy."""
         if details.get("type") not in (None, str):
             raise argparse.ArgumentTypeError("an option that names a file must have the type str")
         if details.get("action") not in (None, "store", "append"):
@@ -122,7 +124,7 @@ class MRJob:
         self._mrjob.file_dests.add(self.arg_parser.add_argument(*names, **details).dest)
 
     def pass_arg_through(self, opt_str: str) -> None:
-        """Check that an option exists. Tasks get all options. Raises ValueError if not."""
+        """Raise ValueError unless the option exists. All options are passed to tasks anyway."""
         actions = self.arg_parser._actions
         if opt_str not in TAKES_VALUE and not any(
             opt_str in (action.dest, *action.option_strings) for action in actions
@@ -130,14 +132,15 @@ class MRJob:
             raise ValueError(f"there is no option {opt_str!r}")
 
     def is_task(self) -> bool:
-        """Whether this instance belongs to a task, and not to the script."""
+        """Return whether this instance is running in a task rather than in the script."""
         options = self.options
         return bool(options.run_mapper or options.run_combiner or options.run_reducer)
 
     def steps(self) -> list[MRStep]:
-        """The steps; by default a single one with the functions of the class."""
+        """Return the program's steps. By default, the class's own methods form a single step."""
         if hasattr(self, "spark"):
-            SparkStep()  # raises an error that says what it needs
+            # The constructor raises an error that explains that Spark is required.
+            SparkStep()
         functions = {name: getattr(self, name) for name in FUNCTIONS if hasattr(self, name)}
         for name in functions:
             if name.endswith(("_cmd", "_pre_filter")):
@@ -145,19 +148,19 @@ class MRJob:
         return [MRStep(**functions)] if functions else []
 
     def input_protocol(self) -> LineProtocol:
-        """An instance of INPUT_PROTOCOL."""
+        """Return an instance of ``INPUT_PROTOCOL``."""
         return self.INPUT_PROTOCOL()  # type: ignore[no-any-return]
 
     def internal_protocol(self) -> LineProtocol:
-        """An instance of INTERNAL_PROTOCOL."""
+        """Return an instance of ``INTERNAL_PROTOCOL``."""
         return self.INTERNAL_PROTOCOL()  # type: ignore[no-any-return]
 
     def output_protocol(self) -> LineProtocol:
-        """An instance of OUTPUT_PROTOCOL."""
+        """Return an instance of ``OUTPUT_PROTOCOL``."""
         return self.OUTPUT_PROTOCOL()  # type: ignore[no-any-return]
 
     def pick_protocols(self, step_num: int, step_type: str) -> tuple[Read, Write]:
-        """The functions that read and write the lines of a mapper, combiner or reducer."""
+        """Return the (read, write) protocol functions for a step's mapper, combiner or reducer."""
         scripts = [
             (number, role)
             for number, step in enumerate(self.steps())
@@ -176,45 +179,47 @@ class MRJob:
         return read.read, written.write
 
     def parse_output(self, chunks: Iterable[bytes]) -> Iterator[tuple[Any, Any]]:
-        """Parse the keys and values of an output, such as ``runner.cat_output()``. Protocols for
-        plain text keep the line ends."""
+        """Parse output chunks, such as those of ``runner.cat_output()``, into (key, value) pairs.
+
+        Plain-text protocols keep the line terminators.
+        """
         read = self.output_protocol().read
         return map(read, to_lines(chunks))
 
     def sort_values(self) -> bool | None:
-        """SORT_VALUES, unless the program overrides this."""
+        """Return whether reducers receive sorted values. The default is ``SORT_VALUES``."""
         return self.SORT_VALUES
 
     def jobconf(self) -> dict[str, Any]:
-        """Settings for all steps: JOBCONF, unless the program overrides this."""
+        """Return the job settings for all steps. The default is ``JOBCONF``."""
         return dict(self.JOBCONF)
 
     def hadoop_input_format(self) -> str | None:
-        """HADOOP_INPUT_FORMAT. It has no effect here, nor have the next three."""
+        """Return ``HADOOP_INPUT_FORMAT``, a Hadoop setting that has no effect here."""
         return self.HADOOP_INPUT_FORMAT
 
     def hadoop_output_format(self) -> str | None:
-        """HADOOP_OUTPUT_FORMAT."""
+        """Return ``HADOOP_OUTPUT_FORMAT``, a Hadoop setting that has no effect here."""
         return self.HADOOP_OUTPUT_FORMAT
 
     def partitioner(self) -> str | None:
-        """PARTITIONER."""
+        """Return ``PARTITIONER``, a Hadoop setting that has no effect here."""
         return self.PARTITIONER
 
     def libjars(self) -> list[str]:
-        """LIBJARS."""
+        """Return ``LIBJARS``, a Hadoop setting that has no effect here."""
         return [*self.LIBJARS]
 
     def files(self) -> list[str]:
-        """FILES with full paths, unless the program overrides this."""
+        """Return the files to upload. The default is ``FILES``, resolved to full paths."""
         return self._beside_program(self.FILES, "FILES")
 
     def dirs(self) -> list[str]:
-        """DIRS with full paths, unless the program overrides this."""
+        """Return the folders to upload. The default is ``DIRS``, resolved to full paths."""
         return self._beside_program(self.DIRS, "DIRS")
 
     def archives(self) -> list[str]:
-        """ARCHIVES with full paths, unless the program overrides this."""
+        """Return the archives to upload. The default is ``ARCHIVES``, resolved to full paths."""
         return self._beside_program(self.ARCHIVES, "ARCHIVES")
 
     def _beside_program(self, paths: Sequence[str], name: str) -> list[str]:
@@ -226,7 +231,7 @@ class MRJob:
 
     @classmethod
     def mr_job_script(cls) -> str | None:
-        """The source file of the class, or None."""
+        """Return the path of the source file that defines the class, or None if it has none."""
         try:
             return inspect.getsourcefile(cls)
         except (OSError, TypeError):
@@ -235,12 +240,15 @@ class MRJob:
     def increment_counter(
         self, group: str, counter_name: Any = None, amount: int = 1, *, counter: Any = None
     ) -> None:
-        """Add to a counter, and start the task's time limit again. ``runner.counters()`` has the
-        totals, by group and name. ``counter`` is mrjob's name for ``counter_name``."""
+        """Add ``amount`` to a counter, and reset the task's timeout.
+
+        ``runner.counters()`` returns the totals by group and name. ``counter`` is mrjob's name for
+        the ``counter_name`` argument.
+        """
         counter_name = counter if counter_name is None else counter_name
         if not isinstance(amount, int):
             raise TypeError(f"a counter's amount must be an integer, got {amount!r}")
-        # Hadoop separates the two by a comma.
+        # Hadoop separates the group from the name with a comma, so neither can contain one.
         name = ",".join(str(part).replace(",", ";") for part in (group, counter_name))
         if self._mrjob.task is not None:
             self._mrjob.running.keep_alive()
@@ -249,7 +257,7 @@ class MRJob:
             self._report(f"counter:{name},{amount}")
 
     def set_status(self, msg: str) -> None:
-        """Write a status message to standard error, and start the task's time limit again."""
+        """Write a status message to standard error, and reset the task's timeout."""
         if self._mrjob.task is not None:
             self._mrjob.running.keep_alive()
             print(f"{type(self).__name__}: {msg}", file=sys.stderr)
@@ -257,17 +265,17 @@ class MRJob:
             self._report(f"status:{msg}")
 
     def _report(self, text: str) -> None:
-        """Report to Hadoop, or to a test."""
+        """Write a Hadoop streaming ``reporter:`` line to standard error, for Hadoop or a test."""
         self.stderr.write(f"reporter:{text}\n".encode())
         self.stderr.flush()
 
     @classmethod
     def run(cls) -> None:
-        """Carry out the command line. Scripts end with this call."""
+        """Run the program with this process's command line. This is a script's entry point."""
         cls().execute()
 
     def execute(self) -> None:
-        """Run the job, or the single task that the options name."""
+        """Run the whole job, or only the task selected by the command-line options."""
         options = self.options
         if options.run_mapper:
             self.run_mapper(options.step_num)
@@ -281,7 +289,7 @@ class MRJob:
     def run_job(self) -> None:
         """Run all steps, and print the output unless it is written to files.
 
-        If that fails, the process exits with a status other than 0.
+        On failure, the process exits with a non-zero status.
         """
         stream = self._mrjob.streams.get("stderr")
         text = None if stream is None else codecs.getwriter("utf-8")(stream)
@@ -297,25 +305,26 @@ class MRJob:
         except MapReduceError as error:
             print(f"map-reduce: {error}", file=sys.stderr)
             sys.exit(EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILED)
-        except BrokenPipeError:  # for example in: program.py … | head
+        except BrokenPipeError:  # The output was piped into a command such as ``head``.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(EXIT_FAILED)
         except KeyboardInterrupt:
             sys.exit(EXIT_INTERRUPTED)
 
     def make_runner(self) -> MRJobRunner:
-        """The runner of the job, for scripts that use its output themselves."""
+        """Create a runner, for scripts that run the job and process its output themselves."""
         if self.is_task():
             raise UsageError(
                 "make_runner() was called in a task; call it in a script that imports the program"
             )
-        from map_reduce.mrjob.runner import MRJobRunner  # late: tasks do not need it
+        # Imported lazily because tasks do not need it.
+        from map_reduce.mrjob.runner import MRJobRunner
 
         return MRJobRunner(self)
 
     @classmethod
     def set_up_logging(cls, quiet: bool = False, verbose: bool = False, stream: Any = None) -> None:
-        """Make this library and the script log to standard error, or nowhere."""
+        """Send this package's and the script's logs to a stream, or silence them if ``quiet``."""
         for name in ("map_reduce.mrjob", "__main__"):
             if quiet:
                 log_to_null(name)
@@ -323,27 +332,27 @@ class MRJob:
                 log_to_stream(name, stream, debug=verbose)
 
     def run_mapper(self, step_num: int = 0) -> None:
-        """Map the lines of the input files or of standard input, and write to standard output."""
+        """Run a step's mapper on the input files or standard input, writing to standard output."""
         self._run_task(step_num, "mapper")
 
     def run_combiner(self, step_num: int = 0) -> None:
-        """Combine the lines of the input, in which equal keys are neighbours."""
+        """Run a step's combiner on input lines that are already grouped by key."""
         self._run_task(step_num, "combiner")
 
     def run_reducer(self, step_num: int = 0) -> None:
-        """Reduce the lines of the input, in which equal keys are neighbours."""
+        """Run a step's reducer on input lines that are already grouped by key."""
         self._run_task(step_num, "reducer")
 
     def run_spark(self, step_num: int) -> None:
-        """Raise ConfigError: steps for Spark cannot run here."""
+        """Raise ConfigError, because Spark steps are not supported."""
         SparkStep()
 
     def spark_args(self) -> list[str]:
-        """The arguments for a ``spark`` method, which is refused."""
+        """Return an empty list, because ``spark`` methods are not supported."""
         return []
 
     def map_pairs(self, pairs: KeyValuePairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
-        """Yield what a step's mapper, with its ``_init`` and ``_final``, makes of these pairs."""
+        """Apply a step's mapper, including its ``_init`` and ``_final``, to (key, value) pairs."""
         step = _find_step(self, step_num, "mapper")
         if step["mapper_raw"] is None:
             return _call_functions(step, "mapper", step["mapper"], pairs)
@@ -352,12 +361,12 @@ class MRJob:
         return _call_functions(step, "mapper", step["mapper_raw"], [self.options.args])
 
     def combine_pairs(self, pairs: KeyValuePairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
-        """Yield what a step's combiner makes of pairs in which equal keys are neighbours."""
+        """Apply a step's combiner to (key, value) pairs that are already grouped by key."""
         step = _find_step(self, step_num, "combiner")
         return _call_functions(step, "combiner", step["combiner"], _group_by_key(pairs))
 
     def reduce_pairs(self, pairs: KeyValuePairs, step_num: int = 0) -> Iterator[tuple[Any, Any]]:
-        """Yield what a step's reducer makes of pairs in which equal keys are neighbours."""
+        """Apply a step's reducer to (key, value) pairs that are already grouped by key."""
         step = _find_step(self, step_num, "reducer")
         return _call_functions(step, "reducer", step["reducer"], _group_by_key(pairs))
 
@@ -382,8 +391,10 @@ class MRJob:
                     yield line
 
     def sandbox(self, stdin: Any = None, stdout: Any = None, stderr: Any = None) -> MRJob:
-        """Make the instance read and write these binary files, for a test. By default they are
-        empty. ``stdin`` can be a list of lines."""
+        """Replace this instance's standard streams with binary files, for testing.
+
+        Each stream defaults to an empty in-memory file. ``stdin`` can also be a list of lines.
+        """
         self._mrjob.streams = {
             "stdin": BytesIO() if stdin is None else stdin,
             "stdout": BytesIO() if stdout is None else stdout,
@@ -432,7 +443,7 @@ def _group_by_key(pairs: KeyValuePairs) -> KeyValuePairs:
 def _call_functions(
     step: MRStep, role: str, function: Any, calls: KeyValuePairs
 ) -> Iterator[tuple[Any, Any]]:
-    """Yield the pairs of a role's ``_init``, of its function for each call, and of ``_final``."""
+    """Yield the output of a role's ``_init``, its function for each call, and its ``_final``."""
     if init := step[f"{role}_init"]:
         yield from init() or ()
     for key, value in calls:

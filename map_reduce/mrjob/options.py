@@ -1,7 +1,7 @@
-"""Defines the options of a program's command line.
+"""Defines the command-line options of an mrjob program.
 
-Existing command lines still work. Options for Hadoop, EMR, Dataproc or Spark have no effect here,
-and the runner says so in one line. Options that would change the result are refused.
+Existing command lines keep working. Options for Hadoop, EMR, Dataproc or Spark are ignored, and the
+runner logs a one-line warning. Options that would change the result are rejected.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ _FOREIGN_FLAGS = """
 
 TAKES_VALUE = {f"--{name}": True for name in _FOREIGN_OPTIONS.split()}
 TAKES_VALUE |= {f"--{name}": False for name in _FOREIGN_FLAGS.split()}
-"""Options for other systems, and whether a value follows."""
+"""Maps each Hadoop, EMR, Dataproc or Spark option to whether it takes a value."""
 
 
 _DESTS = {f"--{name}": f"upload_{name}" for name in ("files", "dirs", "archives")}
 
 
 class _AddSetting(argparse.Action):
-    """Collects ``NAME=VALUE`` texts in a dict."""
+    """An argparse action that collects ``NAME=VALUE`` arguments in a dict."""
 
     def __call__(self, parser: Any, namespace: Any, text: Any, option: str | None = None) -> None:
         try:
@@ -73,7 +73,7 @@ class _AddSetting(argparse.Action):
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that every program has."""
+    """Add the standard options of every mrjob program to a parser."""
     parser.add_argument(
         "args", nargs="*", metavar="FILE", help="paths, patterns or folders; - is standard input"
     )
@@ -134,7 +134,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def split_foreign(
     arguments: Iterable[str], known: Mapping[str, Any]
 ) -> tuple[list[str], list[str]]:
-    """Split off options for other systems. Returns the other arguments, and their names.
+    """Separate the options for Hadoop and other systems from a command line.
+
+    Returns the remaining arguments and the names of the removed options.
 
     Args:
         known: the program's own options.
@@ -157,7 +159,7 @@ def split_foreign(
 
 
 def _complete_foreign(name: str, known: Iterable[str]) -> str:
-    """The option for another system, if it is the only one that begins like this."""
+    """Expand an abbreviated option to its full name if the prefix is unambiguous."""
     if name in TAKES_VALUE or not name.startswith("--"):
         return name
     matches = [option for option in (*known, *TAKES_VALUE) if option.startswith(name)]
@@ -165,10 +167,10 @@ def _complete_foreign(name: str, known: Iterable[str]) -> str:
 
 
 def check_foreign(names: Sequence[str]) -> str:
-    """The message about given options for other systems.
+    """Return a warning about ignored options for other systems, or "" if there are none.
 
     Raises:
-        ConfigError: one of them cannot be ignored.
+        ConfigError: one of the options cannot be ignored.
     """
     for name in names:
         if name in REFUSED:
@@ -179,7 +181,7 @@ def check_foreign(names: Sequence[str]) -> str:
 
 
 def parse_settings(texts: Iterable[str], option: str) -> dict[str, str]:
-    """Convert ``NAME=VALUE`` texts to a dict. Raises ConfigError."""
+    """Convert ``NAME=VALUE`` strings to a dict. Raise ConfigError if one has no ``=``."""
     settings = {}
     for text in texts:
         name, equals, value = text.partition("=")
@@ -190,5 +192,5 @@ def parse_settings(texts: Iterable[str], option: str) -> dict[str, str]:
 
 
 def split_paths(texts: Iterable[str]) -> list[str]:
-    """Split texts with several paths at their commas."""
+    """Split comma-separated lists of paths into one flat list."""
     return [path for text in texts for path in text.split(",") if path]

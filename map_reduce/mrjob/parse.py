@@ -1,4 +1,4 @@
-"""Reads counters and statuses from a program's standard error."""
+"""Parses URLs, and the counters and status messages in a program's standard error."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ _STATUS = b"reporter:status:"
 
 
 def is_uri(uri: str) -> bool:
-    """Whether this is an address, and not a path."""
+    """Return whether a string is a URL rather than a local path."""
     return "://" in uri
 
 
 def is_s3_uri(uri: str) -> bool:
-    """Whether this is the address of a key or folder in a bucket of S3."""
+    """Return whether a URL refers to a key or folder in an S3 bucket."""
     parts = urlparse(uri)
     return parts.scheme in S3_SCHEMES and parts.path.startswith("/")
 
 
 def parse_s3_uri(uri: str) -> tuple[str, str]:
-    """The bucket and the key of an address. Raises ValueError if it is none of S3."""
+    """Split an S3 URL into bucket and key. Raise ValueError if it is not an S3 URL."""
     if not is_s3_uri(uri):
         raise ValueError(f"{uri!r} does not have the form s3://bucket/key")
     parts = urlparse(uri)
@@ -37,18 +37,18 @@ def parse_s3_uri(uri: str) -> tuple[str, str]:
 
 
 def to_uri(path_or_uri: str) -> str:
-    """The ``file://`` address of a path. An address stays as it is."""
+    """Convert a local path to a ``file://`` URL. A URL is returned unchanged."""
     return path_or_uri if is_uri(path_or_uri) else Path(os.path.abspath(path_or_uri)).as_uri()
 
 
 def parse_mr_job_stderr(
     stderr: Iterable[bytes] | bytes, counters: dict[str, dict[str, int]] | None = None
 ) -> dict[str, Any]:
-    """Parse the counters, statuses and other lines of standard error.
+    """Parse a program's standard error into counters, status messages and other lines.
 
     Args:
-        stderr: its lines, or all of its bytes.
-        counters: counters to add to.
+        stderr: the output, as an iterable of lines or a single bytes object.
+        counters: existing counters to add to.
     """
     lines = stderr.splitlines(keepends=True) if isinstance(stderr, bytes) else stderr
     counted = {} if counters is None else counters

@@ -1,4 +1,4 @@
-"""Recreates the user's ``MRJob`` in a worker process, in the setting that it expects.
+"""Recreates the user's ``MRJob`` in a worker process, in the environment that it expects.
 
 Stored pickles contain the attributes of :class:`Program`, so their names must not change.
 """
@@ -21,17 +21,18 @@ from map_reduce.mrjob.uploads import UploadedFiles
 from map_reduce.util.job_local import is_in_script
 
 WORKING_FOLDER = "beside-program"
-"""The folder of a worker process in which the program runs, with its uploaded files."""
+"""Name of the program's working directory in a worker, which contains its uploaded files."""
 
 
 class Program:
-    """Creates instances of the program in a worker process.
+    """Creates instances of the user's ``MRJob`` class in a worker process.
 
     Args:
-        arguments: its command line.
-        files: the files that are sent along with it.
-        variables: its environment variables. Paths are put before existing ones.
-        setup: the commands that run first.
+        arguments: the program's command-line arguments.
+        files: the files that are uploaded with the program.
+        variables: the environment variables to set. ``*PATH`` values are prepended to existing
+            ones.
+        setup: the setup commands to run first.
     """
 
     def __init__(
@@ -50,8 +51,10 @@ class Program:
         self._placed: Mapping[str, str] = {}
 
     def prepare(self, folder: Path) -> None:
-        """Write the files and set the variables, once for all tasks of a process. Modules among the
-        files can be imported, also from zip files."""
+        """Write the uploaded files and set the environment, once per worker process.
+
+        Uploaded modules become importable, including those in zip files.
+        """
         if is_in_script():
             raise FunctionError(
                 "an mrjob program changes its process's environment and working directory, so it "
@@ -75,11 +78,12 @@ class Program:
             sys.path[:0] = map(str, [working_folder, *packed])
             if self.setup:
                 self.setup.run(working_folder, shared=folder.parent)
-        except BaseException:  # whatever ended it, also sys.exit()
-            shutil.rmtree(working_folder, ignore_errors=True)  # the next attempt starts again
+        except BaseException:
+            # Clean up after any failure, even sys.exit(), so that the next attempt starts over.
+            shutil.rmtree(working_folder, ignore_errors=True)
             raise
 
     def instance(self, role: str, number: int) -> SteppedJob:
-        """Create an instance for a task of step ``number``."""
+        """Create an ``MRJob`` instance for a task of step ``number``."""
         with task_scope(TaskIdentity(role, number, self._placed)):
             return self._job_class(args=[*self._arguments])

@@ -1,7 +1,7 @@
-"""Converts keys and values to lines of bytes, and back.
+"""Defines the protocols that encode keys and values as lines of bytes, and decode them.
 
-``read(line)`` returns key and value, and ``write(key, value)`` the line without its end. Programs
-can define their own classes with these two methods.
+``read(line)`` returns a key and a value. ``write(key, value)`` returns a line without its
+terminator. Programs can define their own protocol classes with these two methods.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _quickly_loaded = msgspec.json.Decoder().decode
 
 
 class LineProtocol(Protocol):
-    """The methods of every protocol."""
+    """The interface that every mrjob protocol implements."""
 
     def read(self, line: bytes) -> tuple[Any, Any]: ...
 
@@ -28,10 +28,11 @@ class LineProtocol(Protocol):
 
 
 class _KeyAndValue:
-    """The key, a tab, and the value, both in the same format."""
+    """Base class for protocols that write a key and a value in one format, separated by a tab."""
 
     def __init__(self) -> None:
-        self._last: tuple[bytes, Any] | None = None  # neighbours often have the same key
+        # Cache the last decoded key, because consecutive lines often have the same key.
+        self._last: tuple[bytes, Any] | None = None
 
     def read(self, line: bytes) -> tuple[Any, Any]:
         written, tab, value = line.partition(TAB)
@@ -55,12 +56,13 @@ class _KeyAndValue:
 
 
 class _Json:
-    """The same format as ``json`` of the standard library, but mostly faster."""
+    """Mixin for JSON encoding. It matches the standard ``json`` module, but is usually faster."""
 
     def _loaded(self, data: bytes) -> Any:
         try:
             return _quickly_loaded(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError):  # NaN, half a character, or no JSON
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            # msgspec rejects NaN and lone surrogates. Invalid JSON gets the standard error.
             return json.loads(data)
 
     def _dumped(self, value: Any) -> bytes:
@@ -73,7 +75,7 @@ class _Json:
 
 
 class _Pickled:
-    """Pickles, with all bytes escaped that are not printable ASCII characters."""
+    """Mixin for pickle encoding, with all bytes other than printable ASCII escaped."""
 
     def _loaded(self, data: bytes) -> Any:
         return pickle.loads(data.decode("unicode_escape").encode("latin-1"))
@@ -83,7 +85,7 @@ class _Pickled:
 
 
 class _Written:
-    """The format of ``repr``."""
+    """Mixin that encodes with ``repr`` and decodes with ``ast.literal_eval``."""
 
     def _loaded(self, data: bytes) -> Any:
         return ast.literal_eval(data.decode("utf-8"))
@@ -93,7 +95,7 @@ class _Written:
 
 
 class _ValueAlone:
-    """Only the value; the key is None."""
+    """Base class for protocols that write only the value. The key is read as None."""
 
     def read(self, line: bytes) -> tuple[None, Any]:
         return None, self._loaded(line)
@@ -109,31 +111,32 @@ class _ValueAlone:
 
 
 class JSONProtocol(_Json, _KeyAndValue):
-    """Key and value as JSON. Tuples are read back as lists, and keys of dicts as text."""
+    """Encodes the key and value as JSON. Tuples are read back as lists, and dict keys as
+    strings."""
 
 
 class JSONValueProtocol(_Json, _ValueAlone):
-    """The value as JSON."""
+    """Encodes only the value, as JSON."""
 
 
 class PickleProtocol(_Pickled, _KeyAndValue):
-    """Key and value as pickles, with escapes."""
+    """Encodes the key and value as escaped pickles."""
 
 
 class PickleValueProtocol(_Pickled, _ValueAlone):
-    """The value as a pickle, with escapes."""
+    """Encodes only the value, as an escaped pickle."""
 
 
 class ReprProtocol(_Written, _KeyAndValue):
-    """Key and value in the format of ``repr``."""
+    """Encodes the key and value with ``repr``."""
 
 
 class ReprValueProtocol(_Written, _ValueAlone):
-    """The value in the format of ``repr``."""
+    """Encodes only the value, with ``repr``."""
 
 
 class BytesProtocol:
-    """Key and value as bytes. The value is None if the line has no tab."""
+    """Treats the key and value as raw bytes. The value is None if the line has no tab."""
 
     def read(self, line: bytes) -> tuple[bytes, bytes | None]:
         key, tab, value = line.partition(TAB)
@@ -144,7 +147,7 @@ class BytesProtocol:
 
 
 class BytesValueProtocol:
-    """The unchanged line, as bytes."""
+    """Treats the whole line as the value, in raw bytes."""
 
     def read(self, line: bytes) -> tuple[None, bytes]:
         return None, line
@@ -154,7 +157,7 @@ class BytesValueProtocol:
 
 
 class TextProtocol:
-    """Key and value as text in UTF-8. Lines that are not UTF-8 are read as Latin-1."""
+    """Encodes the key and value as UTF-8 text. Lines with invalid UTF-8 are read as Latin-1."""
 
     def read(self, line: bytes) -> tuple[str, str | None]:
         key, tab, value = text_of(line).partition("\t")
@@ -165,7 +168,8 @@ class TextProtocol:
 
 
 class TextValueProtocol:
-    """The line as text in UTF-8, or if that is invalid, in Latin-1."""
+    """Treats the whole line as the value, in UTF-8. Lines with invalid UTF-8 are read as
+    Latin-1."""
 
     def read(self, line: bytes) -> tuple[None, str]:
         return None, text_of(line)
@@ -175,7 +179,7 @@ class TextValueProtocol:
 
 
 def text_of(line: bytes) -> str:
-    """Decode a line as UTF-8, or if that is invalid, as Latin-1."""
+    """Decode a line as UTF-8, falling back to Latin-1."""
     try:
         return line.decode("utf-8")
     except UnicodeDecodeError:
@@ -183,14 +187,14 @@ def text_of(line: bytes) -> str:
 
 
 def has_keys(protocol: object) -> bool:
-    """Whether the lines that a protocol reads have keys."""
+    """Return whether a protocol reads keys as well as values."""
     return not isinstance(protocol, _ValueAlone | TextValueProtocol | BytesValueProtocol)
 
 
 RawProtocol = TextProtocol
 RawValueProtocol = TextValueProtocol
 
-# These names, which include a JSON library, stand for the same format.
+# mrjob has a protocol class for each JSON library. Here they are all aliases of one class.
 StandardJSONProtocol = SimpleJSONProtocol = UltraJSONProtocol = RapidJSONProtocol = JSONProtocol
 StandardJSONValueProtocol = SimpleJSONValueProtocol = JSONValueProtocol
 UltraJSONValueProtocol = RapidJSONValueProtocol = JSONValueProtocol

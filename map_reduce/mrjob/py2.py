@@ -1,4 +1,4 @@
-"""Defines names that programs import if they once also ran on Python 2."""
+"""Provides the compatibility names that programs written for both Python 2 and 3 import."""
 
 from __future__ import annotations
 
@@ -18,5 +18,5 @@ xrange = range
 
 
 def to_unicode(value: bytes | str) -> str:
-    """Decode bytes as UTF-8, or if that is invalid, as Latin-1."""
+    """Decode bytes as UTF-8, falling back to Latin-1. Strings are returned unchanged."""
     return text_of(value) if isinstance(value, bytes) else value

@@ -1,7 +1,7 @@
-"""Runs a program: each of its steps is a job that reads the output of the previous one.
+"""Runs an mrjob program. Each step becomes a job that reads the previous step's output.
 
-The output is written to files in a folder, as on Hadoop: that of ``--output-dir``, or one that is
-deleted after the runner's ``with`` block.
+As on Hadoop, the output is written to files in a folder. This is either ``--output-dir`` or a
+temporary folder that is deleted at the end of the runner's ``with`` block.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ PART = "part-00000"
 
 
 TEMPORARY_CLEANUPS = {"ALL", "TMP", "LOCAL_TMP"}
-"""The modes of ``cleanup`` that delete temporary files. A run leaves nothing else behind."""
+"""The ``cleanup`` modes that delete temporary files. A run leaves nothing else to clean up."""
 
 
 WHOLE_TASK_S_MAX = 86_400.0
-"""The time limit for commands, and for reducers that get all input in one call."""
+"""Task timeout for shell commands, and for reducers that receive all input in a single call."""
 
 
 class RunnableJob(SteppedJob, Protocol):
@@ -97,16 +97,17 @@ class RunnableJob(SteppedJob, Protocol):
 
 
 class MRJobRunner:
-    """One run of a program, created by ``make_runner``."""
+    """Runs an mrjob program once and provides its output. Created by ``make_runner``."""
 
     def __init__(self, job: RunnableJob, server: ServerInterface | None = None) -> None:
-        """``server``: the cluster to use, or None for the one that the options name."""
+        """Create a runner that uses ``server``, or by default the cluster named in the options."""
         self._job = job
         self._given_server = server
         self._options = job.options
         self._conf = read_conf(job.options.runner, job.options.conf_paths)
         self._label = job.options.label or self._conf.label or type(job).__name__
-        self._folder = ""  # for the output, and for intermediate files
+        # The temporary folder for the output and intermediate files. It is created on demand.
+        self._folder = ""
         self._output = job.options.output_dir or ""
         self._has_run = False
         self.alias = job.options.runner or EMBEDDED[0]
@@ -122,7 +123,7 @@ class MRJobRunner:
         self.cleanup()
 
     def cleanup(self, mode: str | Sequence[str] | None = None) -> None:
-        """Delete all files of the run, except an output folder that the user named."""
+        """Delete all of the run's files, except for a user-specified output folder."""
         if self._folder and TEMPORARY_CLEANUPS.intersection(combine_lists(mode or "ALL")):
             shutil.rmtree(self._folder, ignore_errors=True)
             self._folder = ""
@@ -131,9 +132,9 @@ class MRJobRunner:
         """Run all steps, and return when the output is complete.
 
         Raises:
-            StepFailedException: the run has failed. The error can also be caught by its type in
-                this library, and an exception of the program by its own type.
-            ValueError: it has already run.
+            StepFailedException: the run failed. The error can also be caught as the underlying
+                map-reduce error or, if the program raised an exception, as that exception's type.
+            ValueError: this runner has already run.
         """
         if self._has_run:
             raise ValueError("this runner has already run; call make_runner() for another run")
@@ -173,8 +174,11 @@ class MRJobRunner:
         self._log_counters()
 
     def _earlier_output(self) -> list[Path]:
-        """The files to replace: mrjob's local runners write into a folder again, Hadoop does not.
-        A folder that has anything else than output stays as it is."""
+        """Return the files of an earlier run's output that this run should replace.
+
+        mrjob's local runners overwrite an existing output folder, whereas Hadoop does not. A folder
+        that contains anything other than job output is left untouched.
+        """
         folder = Path(local_path(self._output))
         if self._given_server or self.alias not in EMBEDDED or not folder.is_dir():
             return []
@@ -183,7 +187,7 @@ class MRJobRunner:
         return paths if all(are_parts) else []
 
     def cat_output(self) -> Iterator[bytes]:
-        """Yield the output in pieces of any length. Raises InputError if it cannot be read."""
+        """Yield the output in chunks of arbitrary size. Raise InputError if it cannot be read."""
         if not self._has_run:
             raise ValueError("there is no output yet; call run() first")
         for path in self._written:
@@ -196,22 +200,22 @@ class MRJobRunner:
                 yield from to_chunks(file)
 
     def counters(self) -> list[dict[str, dict[str, int]]]:
-        """The counters of each step, by group and name."""
+        """Return each step's counters, keyed by group and name."""
         return self._counters
 
     def get_job_key(self) -> str:
-        """A unique name for this run."""
+        """Return a unique name for this run."""
         return self._key
 
     def get_output_dir(self) -> str | None:
-        """The folder of the output; None before the run, unless the user has named one."""
+        """Return the output folder. Before the run, this is None unless the user specified one."""
         return self._output or None
 
     def get_hadoop_version(self) -> None:
-        """None, as for mrjob's local runners: there is no Hadoop."""
+        """Return None, as mrjob's local runners do, because Hadoop is not used."""
 
     def get_opts(self) -> dict[str, Any]:
-        """The options that have an effect, from ``mrjob.conf``, the program and its arguments."""
+        """Return the effective options, merged from ``mrjob.conf``, the class and its arguments."""
         job = self._job
         options = self._options
         conf = self._conf
@@ -253,7 +257,7 @@ class MRJobRunner:
         return server
 
     def _temporary_path(self, name: str) -> str:
-        """A folder that is deleted after the run."""
+        """Return a path inside the temporary folder that is deleted after the run."""
         self._folder = self._folder or tempfile.mkdtemp(prefix="map-reduce-mrjob-")
         return os.path.join(self._folder, name)
 
@@ -340,7 +344,7 @@ class MRJobRunner:
         step: MRStep,
         previous: JobHandle | None,
     ) -> tuple[Any, StepFunction]:
-        """The input of the step, and the map function for it."""
+        """Return a step's input and the map function that reads it."""
         if previous is not None:
             return previous, StepFunction(program, plan, StepMapper)
         files = self._input_files()
@@ -365,7 +369,7 @@ class MRJobRunner:
         return [file for path in paths for file in find_input_files(path)]
 
     def _standard_input(self) -> str:
-        """Standard input, or a file with the input that a test has set."""
+        """Return the path for standard input, or of a temporary file with a test's input."""
         streams = self._job._mrjob.streams
         if not streams:
             if sys.stdin.isatty():
@@ -377,7 +381,7 @@ class MRJobRunner:
         return path
 
     def _write(self, handle: JobHandle, destination: Destination) -> None:
-        """Write the lines of the last step to a file."""
+        """Write the last step's output lines to a file."""
         with destination:
             with open_for_writing(destination.new(PART)) as file:
                 for _, lines in handle.stream():
@@ -393,10 +397,11 @@ class MRJobRunner:
 
 
 def _as_failed_step(error: MapReduceError, number: int, steps: int) -> StepFailedException:
-    """The same error, which is also what programs catch. Its own attributes stay."""
+    """Return a copy of ``error`` that is also a StepFailedException, with its attributes intact."""
     kind: Any = StepFailedException
     failure: StepFailedException = with_type_of(kind, str(error), error)
-    if type(failure) is not StepFailedException:  # a class made for this error has no name
+    # A dynamically created exception class cannot be pickled by name.
+    if type(failure) is not StepFailedException:
         type(failure).__reduce__ = lambda _: (_as_failed_step, (error, number, steps))  # type: ignore[method-assign, assignment]
     facts = vars(StepFailedException(str(error), number, steps))
     vars(failure).update(facts | vars(error), original=getattr(error, "original", None))
@@ -404,7 +409,7 @@ def _as_failed_step(error: MapReduceError, number: int, steps: int) -> StepFaile
 
 
 def _foreign_settings(job: RunnableJob) -> list[str]:
-    """The Hadoop settings of the program's class, by their names there."""
+    """Return the names of the Hadoop-only class attributes that the program sets."""
     settings = {
         "HADOOP_INPUT_FORMAT": job.hadoop_input_format(),
         "HADOOP_OUTPUT_FORMAT": job.hadoop_output_format(),
@@ -425,7 +430,8 @@ def _job_options(
 ) -> Options:
     timeout_ms = jobconf_from_dict(settings, "mapreduce.task.timeout")
     if timeout_ms is not None:
-        return Options(timeout_s=int(timeout_ms) / 1000 or math.inf)  # as in Hadoop, 0 is none
+        # As in Hadoop, a timeout of 0 means no timeout.
+        return Options(timeout_s=int(timeout_ms) / 1000 or math.inf)
     names = ("mapper_raw", "mapper_cmd", "mapper_pre_filter", "reducer_cmd", "reducer_pre_filter")
     is_long = sets_up or plan.keyless or any(step[name] is not None for name in names)
     return Options(timeout_s=WHOLE_TASK_S_MAX if is_long else None)

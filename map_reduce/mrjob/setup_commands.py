@@ -1,13 +1,14 @@
-"""Runs the commands of ``--setup`` before the tasks of a worker process.
+"""Runs the ``--setup`` commands before a worker process starts its tasks.
 
-In the commands of ``--setup 'export PYTHONPATH=$PYTHONPATH:lib.tar.gz#/'``, a path with a ``#`` is
-a file of the client. It is sent, and replaced by its new path::
+In a command such as ``--setup 'export PYTHONPATH=$PYTHONPATH:lib.tar.gz#/'``, a path that contains
+``#`` refers to a file on the client. The file is uploaded, and the path is replaced by its new
+location::
 
-    path#name     a file           dir/#name     a folder           lib.tar.gz#name/     unpacked
+    path#name     a file        dir/#name     a folder        lib.tar.gz#name/     extracted
 
-The commands run once in each worker process, as one shell script, in the program's working folder.
-The program gets the variables that they export. It can import modules on ``PYTHONPATH`` and in an
-activated virtual environment.
+The commands run once per worker process, as a single shell script in the program's working
+directory. The program inherits the variables that they export, and can import modules from
+``PYTHONPATH`` and from an activated virtual environment.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SHELL = "/bin/sh -e"
 
 
 ERROR_CHARACTERS = 2_000
-"""How much of the commands' last output is added to the message if one fails."""
+"""Number of trailing output characters to include in the error if a setup command fails."""
 
 
 _QUOTED = r"""'[^']*'|"(?:[^"\\]|\\.)*\""""
@@ -56,10 +57,10 @@ _SHELL_VARIABLES = ("MRJOB_SETUP_FOLDER", "PWD", "OLDPWD", "SHLVL", "_")
 
 
 class SetupCommands:
-    """The setup commands of a job, and the files that they need.
+    """A job's setup commands and the files that they need.
 
     Attributes:
-        files, folders, archives: each as ``path#name``.
+        files, folders, archives: the uploads, each in the form ``path#name``.
     """
 
     def __init__(self, commands: Iterable[str], shell: str | None = None) -> None:
@@ -90,7 +91,7 @@ class SetupCommands:
         return f'"$MRJOB_SETUP_FOLDER"/{shlex.quote(name)}{unpacked}'
 
     def _new_name(self, path: str) -> str:
-        """The file's own name, or another one if that is taken."""
+        """Return the file's base name, with a numeric prefix if that name is already taken."""
         own = name = os.path.basename(path.rstrip("/"))
         number = 1
         while name in self._names:
@@ -99,20 +100,22 @@ class SetupCommands:
         return name
 
     def run(self, folder: Path, shared: Path) -> None:
-        """Run the commands in this folder, and adopt their environment variables.
+        """Run the commands in ``folder``, and adopt the environment variables that they export.
 
         Args:
-            shared: a folder that all processes of the node see. A lock file in it lets one process
-                at a time run its commands, since they can write to the same place.
+            shared: a folder that all of the node's processes can access. A lock file in it lets
+                only one process run its commands at a time, since they might write to the same
+                location.
 
         Raises:
-            ConfigError: a command has failed; the error contains its output.
+            ConfigError: a command failed. The message contains its output.
         """
         refuse_on_windows("--setup, which needs a shell,")
         dump_file = folder / ".environment-after-setup"
         dump_command = shlex.join([sys.executable, "-ISc", _DUMP_ENVIRONMENT, str(dump_file)])
         script = "\n".join([*self._lines, f"cd {shlex.quote(str(folder))}", dump_command])
-        # The folder itself cannot be the lock, because its node keeps it locked against cleaners.
+        # Use a separate lock file, because the node locks the folder itself to protect it from
+        # cleanup.
         lock = os.open(shared / "setup.lock", os.O_RDONLY | os.O_CREAT, 0o600)
         try:
             lock_file(lock, wait=True)
@@ -145,7 +148,7 @@ class SetupCommands:
 
 
 def adopt_environment(variables: Mapping[str, str]) -> None:
-    """Adopt variables as if this process had been started with them."""
+    """Apply environment variables as if this process had been started with them."""
     environment = variables.get("VIRTUAL_ENV")
     if environment and environment != os.environ.get("VIRTUAL_ENV"):
         version = f"python{sys.version_info[0]}.{sys.version_info[1]}"

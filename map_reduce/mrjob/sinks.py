@@ -1,4 +1,4 @@
-"""Turns the lines that a mapper writes into the pairs of the shuffle."""
+"""Converts a mapper's output lines into key-value pairs for the shuffle."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from map_reduce.mrjob.stages import (
 )
 
 PAIRS_COMBINED = 1 << 17
-"""A combiner runs after this many pairs, and once more at the end."""
+"""Number of buffered pairs at which the combiner runs. It also runs once at the end."""
 
 
 BYTES_COMBINED = 1 << 24
-"""It also runs when the pairs have this many bytes."""
+"""Size of the buffered pairs, in bytes, at which the combiner runs."""
 
 
 BUNDLE_BYTES = 1 << 16
 
 
 InputPosition = Any
-"""The position of a line in the input. Lines of a step without a reducer are sorted by it."""
+"""A line's position in the input. A step without a reducer sorts its output by this position."""
 
 
 class LineSink(Protocol):
-    """Turns the lines of a mapper into pairs."""
+    """Converts a mapper's output lines into key-value pairs."""
 
     def take(
         self, lines: Iterable[bytes], position: InputPosition
@@ -42,7 +42,7 @@ class LineSink(Protocol):
 
 
 class PairSink:
-    """Turns each line into a pair."""
+    """Splits each line into a key-value pair."""
 
     def take(self, lines: Iterable[bytes], position: InputPosition) -> Iterable[BytesPair]:
         return map(split_line, lines)
@@ -52,7 +52,7 @@ class PairSink:
 
 
 class BundleSink:
-    """Collects lines in bundles. The key of each is the position at which it begins."""
+    """Groups lines into bundles, each keyed by the input position of its first line."""
 
     def __init__(self) -> None:
         self._lines: list[bytes] = []
@@ -78,7 +78,7 @@ class BundleSink:
 
 
 class CombinerSink:
-    """Runs a combiner on the mapper's pairs."""
+    """Buffers a mapper's output pairs and runs the combiner on them."""
 
     def __init__(self, program: Program, number: int) -> None:
         self._program = program
@@ -93,7 +93,9 @@ class CombinerSink:
             if self._pairs >= PAIRS_COMBINED or self._bytes >= BYTES_COMBINED:
                 self._combine()
                 if self._pairs > PAIRS_COMBINED // 2 or self._bytes > BYTES_COMBINED // 2:
-                    yield from self._flush()  # most keys are different: holding them is useless
+                    # Combining barely shrank the buffer, so most keys are distinct and there is no
+                    # point in holding on to them.
+                    yield from self._flush()
 
     def end(self) -> Iterable[BytesPair]:
         self._combine()
@@ -116,7 +118,7 @@ class CombinerSink:
         return groups
 
     def _combine(self) -> None:
-        """Run the combiner on all buffered pairs, as a task of its own."""
+        """Run a new combiner instance on all buffered pairs, as if it were a separate task."""
         groups = self._take_groups()
         job = self._program.instance("combiner", self._number)
         if job.sort_values():
@@ -132,7 +134,7 @@ class CombinerSink:
 
 
 class CombinedBundleSink:
-    """Runs the combiner of a step without a reducer, and collects its lines in bundles."""
+    """Runs the combiner of a step without a reducer, and groups its output lines into bundles."""
 
     def __init__(self, combiner: CombinerSink) -> None:
         self._combiner = combiner

@@ -1,13 +1,13 @@
-"""Defines the stages through which the lines of a task pass.
+"""Defines the stages that process the lines within an mrjob task.
 
-The *stage* of a mapper gets one line at a time, that of a combiner or reducer one key at a
-time::
+A mapper's *stage* receives one line at a time, whereas a combiner's or reducer's stage receives one
+key at a time::
 
     lines ─▶ [pre-filter] ─▶ mapper ─▶ lines ─▶ [combiner] ─▶ by key ─▶ [pre-filter] ─▶ reducer
 
-Between mapper and reducer, a line is a key and a value: the text before and after its first
-tab. The program's functions read and write lines through its protocols. Shell commands get
-unchanged lines.
+Between mapper and reducer, a line's key is the text before its first tab, and its value is the
+rest. The program's functions read and write lines through its protocols. Shell commands receive the
+raw lines.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ class SteppedJob(Protocol):
 
 
 def split_line(line: bytes) -> BytesPair:
-    """Split a line into key and value."""
+    """Split a line at its first tab into a key and a value."""
     key, tab, value = line.partition(TAB)
     return key, value if tab else None
 
 
 def join_line(key: bytes, value: bytes | None) -> bytes:
-    """Join key and value to a line."""
+    """Join a key and a value into a tab-separated line."""
     return key if value is None else key + TAB + value
 
 
 def join_lines(key: bytes, values: Iterable[bytes | None]) -> Iterable[bytes]:
-    """The lines of a key."""
+    """Return one line for each of a key's values."""
     return (join_line(key, value) for value in values)
 
 
@@ -79,7 +79,7 @@ class LineStage(Protocol):
 
 
 class KeyStage(Protocol):
-    """Processes a task's lines by key: ``take`` gets all lines of one key."""
+    """Processes a task's lines grouped by key. Each call of ``take`` receives one key's lines."""
 
     def start(self) -> Iterable[bytes]: ...
 
@@ -89,14 +89,14 @@ class KeyStage(Protocol):
 
 
 def run_stage(stage: LineStage | KeyStage, output: Iterable[bytes]) -> Iterator[bytes]:
-    """All lines that a stage writes: at its start, for its input ``output``, and at its end."""
+    """Yield a stage's start-up lines, then the lazily computed ``output``, then its final lines."""
     yield from stage.start()
     yield from output
     yield from stage.end()
 
 
 def mapper_stage(job: SteppedJob, number: int) -> LineStage:
-    """The stage of a step's mapper."""
+    """Create the stage that runs a step's mapper."""
     step = job.steps()[number]
     if step["mapper_cmd"] is not None:
         return ShellCommand(step["mapper_cmd"])
@@ -111,13 +111,13 @@ def mapper_stage(job: SteppedJob, number: int) -> LineStage:
 
 
 def map_whole_file(job: SteppedJob, number: int, path: str, uri: str) -> Iterable[bytes]:
-    """The lines that a step's ``mapper_raw`` writes for a file."""
+    """Run a step's ``mapper_raw`` on a file, and return its output lines."""
     job.options.args = [path, uri]
     return WholeTaskStage(job, "mapper", number).end()
 
 
 def key_stage(role: str, job: SteppedJob, number: int) -> KeyStage:
-    """The stage of a step's combiner or reducer."""
+    """Create the stage that runs a step's combiner or reducer."""
     step = job.steps()[number]
     if step[f"{role}_cmd"] is not None:
         return LineReducer(ShellCommand(step[f"{role}_cmd"]))
@@ -133,15 +133,16 @@ def key_stage(role: str, job: SteppedJob, number: int) -> KeyStage:
 
 
 def _overrides_task(job: SteppedJob, role: str) -> bool:
-    """Whether another class than ``MRJob`` defines a method that runs a whole task."""
+    """Return whether a subclass overrides a method that runs a whole task, like ``run_mapper``."""
     names = f"run_{role}", PAIR_METHODS[role]
     return any(sum(name in vars(base) for base in type(job).__mro__) > 1 for name in names)
 
 
 class WholeTaskStage:
-    """Runs a task by ``run_mapper``, ``run_combiner`` or ``run_reducer``.
+    """Runs a task by calling ``run_mapper``, ``run_combiner`` or ``run_reducer``.
 
-    These read their input themselves, so it is collected in a file, and they run at the end.
+    These methods read their own input, so the lines are spooled to a file, and the method is called
+    after the last line.
     """
 
     def __init__(self, job: SteppedJob, role: str, number: int) -> None:
@@ -168,7 +169,7 @@ class WholeTaskStage:
 
 
 class _ScriptStage:
-    """The functions of a role that are called at its start and end."""
+    """Base class for stages that call a role's ``_init`` and ``_final`` functions."""
 
     def __init__(self, step: MRStep, role: str, read: Read, write: Write) -> None:
         self._init = step[f"{role}_init"]
@@ -189,7 +190,7 @@ class _ScriptStage:
 
 
 class ScriptMapper(_ScriptStage):
-    """Runs ``mapper`` with its ``_init`` and ``_final``."""
+    """Runs a step's ``mapper``, ``mapper_init`` and ``mapper_final``."""
 
     def __init__(self, step: MRStep, read: Read, write: Write) -> None:
         super().__init__(step, "mapper", read, write)
@@ -200,12 +201,12 @@ class ScriptMapper(_ScriptStage):
         return self._encode(self._mapper(*self._read(line)))
 
     def feed_text(self, line: str) -> Iterable[bytes]:
-        """The same as :meth:`feed`, for a mapper that reads text."""
+        """Like :meth:`feed`, but for an already decoded line, if the mapper reads plain text."""
         return self._encode(self._mapper(None, line))
 
 
 class IdentityStage:
-    """Passes lines on unchanged, for a step without a mapper."""
+    """Passes lines through unchanged, for a step without a mapper."""
 
     def start(self) -> Iterable[bytes]:
         return ()
@@ -218,7 +219,7 @@ class IdentityStage:
 
 
 class ScriptReducer(_ScriptStage):
-    """Runs ``combiner`` or ``reducer`` with its ``_init`` and ``_final``."""
+    """Runs a step's ``combiner`` or ``reducer``, with its ``_init`` and ``_final`` functions."""
 
     def __init__(self, step: MRStep, role: str, read: Read, write: Write) -> None:
         super().__init__(step, role, read, write)
@@ -231,7 +232,7 @@ class ScriptReducer(_ScriptStage):
 
 
 class LineReducer:
-    """Adapts a stage that takes single lines, such as a command, to serve as a reducer."""
+    """Adapts a line-by-line stage, such as a shell command, for use as a reducer."""
 
     def __init__(self, lines: LineStage) -> None:
         self._lines = lines
@@ -243,7 +244,7 @@ class LineReducer:
 
 
 class ChainedStages:
-    """Runs two stages one after another."""
+    """Pipes the output of one stage into another."""
 
     def __init__(self, first: LineStage, second: LineStage) -> None:
         self._first = first
@@ -265,7 +266,7 @@ class ChainedStages:
 
 
 class KeyGrouper:
-    """Calls a reducer for lines: neighbours with the same key are one call."""
+    """Groups consecutive lines with the same key, and passes each group to a reducer."""
 
     def __init__(self, reducer: KeyStage) -> None:
         self._reducer = reducer

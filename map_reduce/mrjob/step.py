@@ -1,4 +1,4 @@
-"""Defines the steps of a program."""
+"""Defines ``MRStep`` and the other step classes of an mrjob program."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ FUNCTIONS = (
     *("combiner", "combiner_init", "combiner_final", "combiner_cmd", "combiner_pre_filter"),
     *("reducer", "reducer_init", "reducer_final", "reducer_cmd", "reducer_pre_filter"),
 )
-"""What a step can consist of. Methods of a program with these names form a step."""
+"""Names of the functions that a step can have. An ``MRJob``'s methods of these names form one."""
 
 INPUT, OUTPUT, GENERIC_ARGS = "<input>", "<output>", "<generic args>"
-"""Arguments of Java steps and Spark scripts."""
+"""Placeholders in the arguments of Java steps and Spark scripts."""
 
 
 class StepFailedException(MapReduceError):
-    """A run has failed. The runner's errors also keep their own types.
+    """Raised if a step fails. Errors from the runner also keep their original types.
 
     Args:
-        step_num, last_step_num: the step, or the first and last of several, counted from 0.
-        step_desc: what to call the step instead.
+        step_num, last_step_num: the zero-based index of the failed step, or of the first and last
+            of several steps.
+        step_desc: a description to use in the message instead of the step number.
     """
 
     def __init__(
@@ -54,16 +55,17 @@ class StepFailedException(MapReduceError):
 
 
 class MRStep:
-    """A step with a mapper, a combiner and a reducer, or some of these.
+    """One step of a program, with any combination of a mapper, a combiner and a reducer.
 
     Args:
-        functions: any of ``mapper``, ``combiner``, ``reducer``, each with ``_init`` and ``_final``,
-            or a command instead, ``_cmd``. ``_pre_filter`` is a command that filters its lines
-            first. ``mapper_raw`` gets whole files. ``jobconf``: settings for this step.
+        functions: any of ``mapper``, ``combiner`` and ``reducer``. Each also has ``_init`` and
+            ``_final`` variants, a ``_cmd`` variant that runs a shell command instead, and a
+            ``_pre_filter`` command that filters its input lines. ``mapper_raw`` receives whole
+            files. ``jobconf`` holds the settings for this step.
 
     Raises:
-        TypeError: there is no such argument.
-        ValueError: there is no function, or two exclude one another.
+        TypeError: an argument is unknown.
+        ValueError: no function is given, or two are mutually exclusive.
     """
 
     def __init__(self, **functions: Any) -> None:
@@ -98,11 +100,14 @@ class MRStep:
             return NotImplemented
         return (self._given, self.jobconf) == (other._given, other.jobconf)
 
-    __hash__ = None  # type: ignore[assignment]  # like other mutable objects
+    # Steps are mutable, so they are unhashable.
+    __hash__ = None  # type: ignore[assignment]
 
     def __getitem__(self, name: str) -> Any:
-        """A function or command. If the step has no such mapper, combiner or reducer, the result is
-        one that returns its input."""
+        """Return the step's function or command with this name.
+
+        A missing mapper, combiner or reducer defaults to an identity function.
+        """
         if name == "jobconf":
             return self.jobconf
         if name not in FUNCTIONS:
@@ -110,7 +115,7 @@ class MRStep:
         return self._given.get(name, _DEFAULT_FUNCTIONS.get(name))
 
     def description(self, step_num: int = 0) -> dict[str, Any]:
-        """The step as plain data: which of its roles are scripts, and which are commands."""
+        """Describe the step as a dict that shows which roles are scripts and which are commands."""
         roles = [role for role in ROLES if self.has(role) or self.calls(role, step_num)]
         described: dict[str, Any] = {role: self._describe(role) for role in roles}
         if "mapper_raw" in self._given:
@@ -126,8 +131,11 @@ class MRStep:
         return {"type": "script", **({"pre_filter": pre_filter} if pre_filter else {})}
 
     def calls(self, role: str, number: int) -> bool:
-        """Whether functions of the program, and no command, read and write the lines of this role
-        in step ``number``. The first step reads the input, so it always has a mapper."""
+        """Return whether Python functions, rather than a command, handle this role in step
+        ``number``.
+
+        The first step reads the input, so it always has a mapper.
+        """
         if f"{role}_cmd" in self._given:
             return False
         if role == "mapper" and (number == 0 or self.has("combiner")):
@@ -135,17 +143,18 @@ class MRStep:
         return self.has(role)
 
     def has(self, role: str) -> bool:
-        """Whether the step has any function or command for this role."""
+        """Return whether the step has any function or command for this role."""
         return any(name.startswith(role) for name in self._given)
 
 
 def identity_mapper(key: Any, value: Any) -> Iterator[tuple[Any, Any]]:
-    """The mapper of a step without one."""
+    """Yield the pair unchanged. This is a step's default mapper."""
     yield key, value
 
 
 def identity_reducer(key: Any, values: Any) -> Iterator[tuple[Any, Any]]:
-    """The reducer of a step that only has an ``_init`` or ``_final``."""
+    """Yield each value with its key. This is the default if only ``_init`` or ``_final`` is
+    given."""
     for value in values:
         yield key, value
 
@@ -158,7 +167,7 @@ _DEFAULT_FUNCTIONS: dict[str, Callable[[Any, Any], Iterator[Any]]] = {
 
 
 class _ForeignStep:
-    """A step that only Hadoop or Spark can run."""
+    """Base class for steps that require Hadoop or Spark. Creating one raises ConfigError."""
 
     needs = ""
 
@@ -170,20 +179,20 @@ class _ForeignStep:
 
 
 class JarStep(_ForeignStep):
-    """A step in Java."""
+    """A step that runs a Java JAR on Hadoop. It is not supported."""
 
     needs = "Hadoop"
 
 
 class SparkStep(_ForeignStep):
-    """A step on Spark."""
+    """A step that runs a function on Spark. It is not supported."""
 
     needs = "Spark"
 
 
 class SparkJarStep(SparkStep):
-    """A step on Spark, in Java or Scala."""
+    """A step that runs a Java or Scala JAR on Spark. It is not supported."""
 
 
 class SparkScriptStep(SparkStep):
-    """A script for Spark."""
+    """A step that runs a script on Spark. It is not supported."""

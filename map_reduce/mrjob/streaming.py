@@ -4,8 +4,9 @@ The command::
 
     map-reduce run access.tsv --mapper 'cut -f1' --reducer 'uniq -c'
 
-gives the output of ``cut -f1 access.tsv | sort | uniq -c``, with the mapper on all workers. The
-reducer gets lines that are equal up to their first tab one after another.
+produces the same output as ``cut -f1 access.tsv | sort | uniq -c``, but runs the mapper on all
+workers. Lines with the same key, which is the text before the first tab, are passed to the reducer
+consecutively.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ COMMANDS = ("mapper", "combiner", "reducer")
 
 ACCEPTED_FLAGS = {*COMMANDS, "many_reducers", "files", "address", "certs_folder", "output"}
 ACCEPTED_FLAGS |= {"on", "task_timeout"}
-"""The flags for such a job."""
+"""The ``map-reduce run`` options that a streaming job accepts."""
 
 
 DEFAULTS = (None, False, "utf-8", "lines", "fail")
-"""The default values of all other flags."""
+"""The default values of the options that a streaming job does not accept."""
 
 
 class StreamingJob(MRJob):
-    """A job whose functions are commands."""
+    """An ``MRJob`` whose mapper, combiner and reducer are shell commands."""
 
     def configure_args(self) -> None:
         """Define an option for each command."""
@@ -44,17 +45,17 @@ class StreamingJob(MRJob):
             self.add_passthru_arg(f"--{role}-command")
 
     def steps(self) -> list[MRStep]:
-        """A single step with these commands."""
+        """Return a single step that runs the commands from the options."""
         commands = {f"{role}_cmd": getattr(self.options, f"{role}_command") for role in COMMANDS}
         return [MRStep(**{**commands, "mapper_cmd": commands["mapper_cmd"] or "cat"})]
 
 
 def run_commands(options: Namespace) -> None:
-    """Carry out ``map-reduce run`` with ``--mapper`` or ``--reducer``.
+    """Implement ``map-reduce run`` with ``--mapper`` or ``--reducer``.
 
     Raises:
-        ConfigError: a flag is only for other jobs.
-        MapReduceError: as for any job.
+        ConfigError: an option applies only to jobs with Python functions.
+        MapReduceError: the job failed.
     """
     for name, value in vars(options).items():
         if name not in {*ACCEPTED_FLAGS, "command"} and value not in DEFAULTS:
@@ -85,7 +86,8 @@ def run_commands(options: Namespace) -> None:
 
 
 def named_files(options: Namespace) -> Iterable[str]:
-    """Scripts and other files below this folder that the commands name: nodes need them too."""
+    """Yield the files below the current folder that the commands mention, so they can be
+    uploaded."""
     texts = [text for role in COMMANDS if (text := getattr(options, role))]
     words = {os.path.normpath(word) for text in texts for word in shlex.split(text)}
     for word in sorted(words):

@@ -1,16 +1,16 @@
-"""Turns a step of a program into the map and reduce functions of a job.
+"""Converts a step of an mrjob program into the map and reduce functions of a job.
 
-A step's map function returns the keys and values of lines, and its reduce function the lines that
-the reducer writes for a key. These lines are the input of the next step, or the output. If a step
-has no reducer, its lines are sent in bundles, each with its position in the input as the key, so
-that they keep the order of the input.
+The map function returns the key and value of each line, and the reduce function returns the
+reducer's output lines for a key. Those lines are the next step's input, or the final output. A step
+without a reducer sends its lines in bundles that are keyed by their position in the input, which
+preserves the input order.
 
-Each file gets a new mapper, as on Hadoop, where no task has lines of two files. So its ``_init``
-can ask for the file's name, and its ``_final`` can write a result for the file.
+Each file gets a new mapper, as on Hadoop, where a task never spans two files. The mapper's
+``_init`` can therefore query the file's name, and its ``_final`` can write a per-file result.
 
-Tasks also run for empty input. An empty file has no record, so the task with the first line of the
-input runs its mapper. A step always gives a pair, if only one without lines, so the next one has a
-record.
+Tasks run even for empty input. An empty file has no records, so the task that has the input's first
+line also runs the mappers of the empty files. A step always emits at least one pair, possibly with
+no lines, so that the next step has a record.
 """
 
 from __future__ import annotations
@@ -53,22 +53,26 @@ from map_reduce.util.record_clock import task_setup
 from map_reduce.util.running_task import running_task
 
 WHOLE_FILES_FOLDER = "whole-files"
-"""The folder of a worker process for the input files of ``mapper_raw``."""
+"""Name of the folder in which a worker stores the input files for ``mapper_raw``."""
 
 SETUP_LINES_MAX = 1000
-"""The time in which an ``_init`` writes more lines than this counts for the first record."""
+"""Maximum number of ``_init`` output lines that are produced during task setup.
+
+The time spent on further lines is charged to the first record.
+"""
 
 
 class StepPlan(NamedTuple):
-    """What workers know about a step before they create an instance.
+    """The facts about a step that workers need before they create an ``MRJob`` instance.
 
     Attributes:
-        number: the number of the step, from 0.
-        maps: whether it has a mapper; otherwise the reducer gets unchanged lines.
-        combines: whether it has a combiner.
-        reduces: whether it has a reducer.
-        alone: whether one reduce task must get all input.
-        keyless: whether the reducer reads lines without keys, and so is called only once.
+        number: the step's zero-based index.
+        maps: whether the step has a mapper. If not, the reducer receives the lines unchanged.
+        combines: whether the step has a combiner.
+        reduces: whether the step has a reducer.
+        alone: whether a single reduce task must receive all input.
+        keyless: whether the reducer's protocol has no keys, so that the reducer is called only
+            once.
     """
 
     number: int
@@ -80,16 +84,17 @@ class StepPlan(NamedTuple):
 
 
 class StepFunction(PerTask):
-    """The map or reduce function of a step.
+    """The map or reduce function of the job that runs a step.
 
     Args:
-        run: the class that runs one task of it.
-        order: the number of each input file, by its address.
-        empty: the addresses of those without lines.
+        run: the class that runs one task of the function.
+        order: the index of each input file, keyed by URL.
+        empty: the URLs of the empty input files.
     """
 
     folder = Path()
-    empty: Sequence[str] = ()  # stored pickles can lack it
+    # This default is for stored pickles that do not have the attribute.
+    empty: Sequence[str] = ()
 
     def __init__(
         self,
@@ -116,7 +121,7 @@ class StepFunction(PerTask):
 
 
 class StepMapper:
-    """A task of a step's mapper and combiner. Reads the lines that the previous step wrote."""
+    """Runs a step's mapper and combiner for one task, on the previous step's output lines."""
 
     def __init__(self, function: StepFunction) -> None:
         self._program = function.program
@@ -138,20 +143,20 @@ class StepMapper:
         yield from self._to_pairs(chain.from_iterable(map(self._stage.feed, lines)))
 
     def end(self) -> Iterator[Any]:
-        """The last pairs."""
+        """Finish the task and yield its remaining pairs."""
         yield from self._end()
         if not self._plan.reduces and self._position is not None:
             yield self._position, []
 
     def _to_pairs(self, lines: Iterable[bytes]) -> Iterable[Any]:
-        """The pairs of these lines, except those that the sink still buffers."""
+        """Pass lines to the sink, and return the pairs that it does not keep buffered."""
         return self._wrap_keyless(self._sink.take(lines, self._position))
 
     def _wrap_keyless(self, pairs: Iterable[Any]) -> Iterable[Any]:
         return ((b"", pair) for pair in pairs) if self._plan.keyless else pairs
 
     def _begin(self, task_number: int) -> Iterable[Any]:
-        """Create a mapper. Returns its first pairs."""
+        """Create and start a mapper, and return the pairs that it emits on start-up."""
         _announce_task("mapper", self._plan.number, task_number)
         with task_setup():
             self._stage = self._new_stage()
@@ -160,7 +165,7 @@ class StepMapper:
         return self._to_pairs(chain(initial, lines))
 
     def _end(self) -> Iterator[Any]:
-        """End the mapper and its combiner. Yields their last pairs."""
+        """Finish the current mapper and its combiner, and yield their remaining pairs."""
         stage = self._stage
         self._stage = None
         if stage is not None:
@@ -175,23 +180,25 @@ class StepMapper:
 
 
 class FileLineMapper(StepMapper):
-    """A map task of a step that reads lines of files.
+    """Runs one map task of a step that reads files line by line.
 
-    The mapper that begins a file has the file's number. One that begins at a later line has that
-    number plus the line's number times the number of files, which no other mapper has.
+    Each mapper gets a unique task number: the file's index, plus the number of its first line times
+    the number of files. A mapper that starts at the beginning of a file thus gets the file's index.
     """
 
     def __init__(self, function: StepFunction) -> None:
         super().__init__(function)
         self._order = function.order
         self._empty = function.empty
-        self._last = math.inf  # the number of the last line
+        # The number of the previous line. Infinity makes the first line start a new file.
+        self._last = math.inf
         self._file = 0, ""
         self._position = 0, "", 0
-        self._mapper: ScriptMapper | None = None  # if it reads text
+        # This is set only if the current mapper reads plain text.
+        self._mapper: ScriptMapper | None = None
 
     def take(self, number: int, line: str) -> Iterable[Any]:
-        """Map a line. Numbers start again in each file, so a lower one means a new file."""
+        """Map one line. Line numbers restart in each file, so a lower number signals a new file."""
         if number <= self._last:
             return self._take_first(origin().file, number, line)
         return self._map_line(number, line)
@@ -214,7 +221,8 @@ class FileLineMapper(StepMapper):
         return self._to_pairs(self._stage.feed(line.encode("utf-8", "surrogateescape")))
 
     def _file_number(self, uri: str) -> int:
-        """The number of a file. Standard input has another name in a task than in the script."""
+        """Return a file's index, allowing for stdin having a different name here than in the
+        script."""
         return self._order.get(uri, self._order.get(to_uri(STANDARD_INPUT), len(self._order)))
 
     def _first_filled(self) -> int:
@@ -237,14 +245,14 @@ class FileLineMapper(StepMapper):
 
 
 class EmptyFileMapper(FileLineMapper):
-    """The map task of a step whose files are all empty. Its one record means nothing."""
+    """Runs the map task of a step whose input files are all empty. Its only record is a dummy."""
 
     def take(self, number: int, line: str) -> Iterable[Any]:
         return self._map_empty_files()
 
 
 def _announce_task(role: str, step: int, number: int) -> None:
-    """Set the settings by which a program tells its tasks apart."""
+    """Export the job settings that identify the current task, such as ``mapreduce.task.id``."""
     name = f"{jobconf_from_env('mapreduce.job.id')}_{step}_{role[0]}_{number:06d}"
     settings = {
         "mapreduce.task.id": f"task_{name}",
@@ -261,12 +269,12 @@ def _announce_input(uri: str, start: int, length: int) -> None:
 
 
 def to_uri(path: str) -> str:
-    """The address of a file."""
+    """Convert a local path to a ``file://`` URL. A URL is returned unchanged."""
     return path if is_address(path) else f"file://{absolute_path(path)}"
 
 
 def _is_text(line: str) -> bool:
-    """Whether all bytes of the line were valid UTF-8."""
+    """Return whether a line was decoded from valid UTF-8, and so contains no surrogate escapes."""
     try:
         line.encode("utf-8")
     except UnicodeEncodeError:
@@ -275,7 +283,7 @@ def _is_text(line: str) -> bool:
 
 
 class WholeFileMapper(StepMapper):
-    """A map task of a step that reads whole files."""
+    """Runs one map task of a step that reads whole files with ``mapper_raw``."""
 
     def __init__(self, function: StepFunction) -> None:
         super().__init__(function)
@@ -284,8 +292,8 @@ class WholeFileMapper(StepMapper):
         self._order = function.order
 
     def take(self, pairs: Any, file: str | bytes) -> Iterable[Any]:
-        """Map a file. It is given as its number and path if it can be read in place, otherwise as
-        its path and contents."""
+        """Map one file, given as (index, path) if it is readable in place, else (path,
+        contents)."""
         self._position = pairs
         name, path = (pairs, "") if isinstance(file, bytes) else (file, file)
         if isinstance(file, bytes):
@@ -302,11 +310,12 @@ class WholeFileMapper(StepMapper):
             os.unlink(path)
 
     def _new_stage(self) -> LineStage:
-        return IdentityStage()  # each file has its own
+        # take() creates a separate mapper for each file.
+        return IdentityStage()
 
 
 class StepReducer:
-    """A task of a step's reducer. Returns for each key the lines that the reducer has written."""
+    """Runs a step's reducer for one task, and returns its output lines for each key."""
 
     def __init__(self, function: StepFunction) -> None:
         self._program = function.program
@@ -315,7 +324,7 @@ class StepReducer:
         self._key = b""
 
     def take(self, key: bytes, values: Iterable[Any]) -> list[bytes]:
-        """Reduce a key or, if the reducer reads no keys, all lines in one call."""
+        """Reduce one key or, if the reducer's protocol has no keys, all lines in a single call."""
         if self._plan.keyless:
             return self._reduce(join_line(*pair) for pair in values)
         self._key = key
@@ -328,7 +337,7 @@ class StepReducer:
         return [*initial, *output] if initial or not isinstance(output, list) else output
 
     def end(self) -> Iterator[tuple[Any, list[bytes]]]:
-        """The lines that the reducer writes at its end, under a key after the last one."""
+        """Yield the reducer's final lines, under a key that sorts after the task's last key."""
         initial = [] if self._stage is not None else [*self._begin()]
         assert self._stage is not None
         if (lines := [*initial, *self._stage.end()]) or running_task().number == 0:
@@ -342,12 +351,12 @@ class StepReducer:
 
 
 def pair_key(pair: BytesPair) -> bytes:
-    """The sort key for pairs, if the reducer reads no keys."""
+    """Return a pair's key, for sorting the input of a reducer whose protocol has no keys."""
     return pair[0]
 
 
 def concatenate_bundles(position: InputPosition, bundles: Iterable[list[bytes]]) -> list[bytes]:
-    """The reduce function of a step without a reducer."""
+    """Concatenate bundles of lines. This is the reduce function of a step without a reducer."""
     return [*chain.from_iterable(bundles)]
 
 

@@ -1,8 +1,8 @@
-"""Sends the files of a program to the working folders of its tasks.
+"""Uploads a program's files to the working directories of its tasks.
 
-The files of a program are sent with the functions. A worker process writes them into its own folder
-and works there, so ``open("stop_words.txt")`` finds them. If the workers are on the client's
-machine, the folder has links to the original files.
+The files are sent with the job's functions. Each worker process writes them to its own working
+directory, so ``open("stop_words.txt")`` finds them. If the workers run on the client's machine, the
+directory contains symbolic links to the original files instead.
 """
 
 from __future__ import annotations
@@ -23,31 +23,33 @@ ARCHIVE_FORMATS = {".zip": "zip", ".tar": "tar", ".tar.gz": "gztar", ".tgz": "gz
 ARCHIVE_FORMATS |= {".tar.bz2": "bztar", ".tar.xz": "xztar"}
 
 SCRIPT_BYTES_MAX = 1 << 20
-"""A larger file is only taken for a program if it begins like one."""
+"""Size above which a file is assumed to be executable only if it has a shebang or ELF header."""
 
 
 class UploadedFile(NamedTuple):
-    """A file, folder or archive, with its name in the tasks' working folder."""
+    """An uploaded file, folder or archive, with its name in the tasks' working directory."""
 
     name: str
     path: str
-    data: bytes | None  # None: it is read in place
+    data: bytes | None  # None if the file is read in place
     mode: int
     unpacks: bool = False
 
 
 class UploadedFiles:
-    """All files of a job. Stored pickles contain its attributes, so their names must not change.
+    """All files that are uploaded with a job.
+
+    Stored pickles contain the attributes of this class, so their names must not change.
 
     Args:
-        files, folders, archives: paths on this machine. ``path#name`` sets another name.
-        options: paths in the program's options.
-        setup: setup commands. Files that they name are copied, as they can change them.
-        in_place: whether the workers see this machine's files.
+        files, folders, archives: local paths. Use ``path#name`` to upload under a different name.
+        options: the paths given in the program's file options.
+        setup: the setup commands. Their files are always copied, since they might modify them.
+        in_place: whether the workers can access this machine's files.
 
     Raises:
-        InputMissingError: there is no such file.
-        ConfigError: two have the same name.
+        InputMissingError: a file does not exist.
+        ConfigError: two files have the same name.
     """
 
     def __init__(
@@ -62,7 +64,7 @@ class UploadedFiles:
     ) -> None:
         self._files: dict[str, UploadedFile] = {}
         self.names: dict[str, str] = {}
-        """The names of files in options, by their paths."""
+        """Maps the path of each file option to the file's name in the working directory."""
         self._in_place = in_place
         for spec in files:
             self._add(*split_upload_name(spec))
@@ -137,11 +139,11 @@ class UploadedFiles:
         return name
 
     def places(self, folder: Path) -> Mapping[str, str]:
-        """The places of the files that options name, in this folder."""
+        """Map the original path of each file option to the file's path in ``folder``."""
         return {path: str(folder / name) for path, name in self.names.items()}
 
     def settings(self, folder: Path) -> dict[str, str]:
-        """Hadoop's settings that tell a program where its files are."""
+        """Return the Hadoop job settings that list the locations of the uploaded files."""
         settings = {"mapreduce.job.local.dir": str(folder)}
         for kind, unpacks in ("files", False), ("archives", True):
             files = [f for f in self._files.values() if f.unpacks == unpacks and "/" not in f.name]
@@ -191,7 +193,7 @@ class UploadedFiles:
 
 
 def _lacks_permission_to_run(path: str) -> bool:
-    """Whether a file can be a program, but a link to it could not be run."""
+    """Return whether a file might be a program but is not executable, so a link would not run."""
     if not os.path.isfile(path) or os.access(path, os.X_OK):
         return False
     with open(path, "rb") as file:
@@ -200,7 +202,7 @@ def _lacks_permission_to_run(path: str) -> bool:
 
 
 def split_upload_name(spec: str) -> tuple[str, str]:
-    """Split a path into the path itself and its name: the part after ``#``, or its own name."""
+    """Split ``path#name`` into path and name. The name defaults to the path's base name."""
     path, _, name = spec.partition("#")
     path = os.path.expanduser(os.path.expandvars(path))
     return path, name or os.path.basename(path.rstrip("/"))

@@ -1,4 +1,4 @@
-"""Helper functions that programs import."""
+"""Provides the helper functions that programs import from ``mrjob.util``."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ _HANDLER = "of a program"
 
 
 def to_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Join pieces of bytes of any length, and yield complete lines with their ends. An empty
-    piece is the end of a file, and so of a line."""
+    """Reassemble chunks of bytes into lines, keeping the line terminators.
+
+    An empty chunk marks the end of a file, and therefore also ends the current line.
+    """
     rest = b""
     for chunk in chunks:
         if rest and not chunk:
@@ -34,57 +36,59 @@ def to_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def cmd_line(args: Iterable[Any]) -> str:
-    """Join arguments to a shell command."""
+    """Quote arguments and join them into a shell command line."""
     return shlex.join(map(str, args))
 
 
 def shlex_split(text: str = "", *, s: str | None = None) -> list[str]:
-    """Split a command into its words. ``s`` is mrjob's name for ``text``."""
+    """Split a command line into arguments. ``s`` is mrjob's name for the ``text`` argument."""
     return shlex.split(text if s is None else s)
 
 
 def file_ext(filename: str) -> str:
-    """The part of a file's name from its first dot on. A dot at the beginning does not count."""
+    """Return a file name's full extension, starting at its first dot. Leading dots are ignored."""
     _, dot, ending = os.path.basename(filename).lstrip(".").partition(".")
     return dot + ending
 
 
 def expand_path(path: str) -> str:
-    """The path with its ``~`` and variables replaced."""
+    """Expand ``~`` and environment variables in a path."""
     return os.path.expanduser(os.path.expandvars(path))
 
 
 def unarchive(archive_path: str, dest: str) -> None:
-    """Unpack a tar or zip archive into a folder."""
+    """Extract a tar or zip archive into a folder."""
     shutil.unpack_archive(archive_path, dest)
 
 
 def random_identifier() -> str:
-    """Sixteen hexadecimal digits."""
+    """Return a random string of 16 hexadecimal digits."""
     return uuid.uuid4().hex[:16]
 
 
 def safeeval(expr: str | bytes, globals: Any = None, locals: Any = None) -> Any:
-    """Evaluate an expression without built-in functions but ``set`` and ``range``. That does not
-    make it safe for text from strangers."""
+    """Evaluate an expression with no built-ins other than ``set`` and ``range``.
+
+    This does not make it safe to evaluate untrusted input.
+    """
     names = {"__builtins__": {}, "set": set, "range": range, **(globals or {})}
     return eval(expr, names, locals)
 
 
 def strip_microseconds(delta: timedelta) -> timedelta:
-    """The duration in whole seconds."""
+    """Round a duration down to whole seconds."""
     return delta - timedelta(microseconds=delta.microseconds)
 
 
 def which(cmd: str, path: str | None = None) -> str | None:
-    """The path of a command, or None."""
+    """Return the path of an executable, or None if it is not found."""
     return shutil.which(cmd, path=path)
 
 
 def zip_dir(
     dir: str, out_path: str, filter: Callable[[str], Any] | None = None, prefix: str = ""
 ) -> None:
-    """Pack a folder's files, or those whose paths inside it ``filter`` accepts, in a zip file."""
+    """Write a folder's files to a zip file. ``filter`` selects files by their relative paths."""
     if not os.path.isdir(dir):
         raise NotADirectoryError(f"{dir!r} is not a folder")
     paths = [os.path.join(at, n) for at, _, names in os.walk(dir, followlinks=True) for n in names]
@@ -97,7 +101,7 @@ def zip_dir(
 
 @contextmanager
 def save_current_environment() -> Iterator[None]:
-    """Restore the environment variables after the block."""
+    """Restore the environment variables when the ``with`` block exits."""
     before = dict(os.environ)
     try:
         yield
@@ -108,7 +112,7 @@ def save_current_environment() -> Iterator[None]:
 
 @contextmanager
 def save_cwd() -> Iterator[None]:
-    """Return to the current folder after the block."""
+    """Restore the working directory when the ``with`` block exits."""
     before = os.getcwd()
     try:
         yield
@@ -118,7 +122,7 @@ def save_cwd() -> Iterator[None]:
 
 @contextmanager
 def save_sys_path() -> Iterator[None]:
-    """Restore ``sys.path`` after the block."""
+    """Restore ``sys.path`` when the ``with`` block exits."""
     before = [*sys.path]
     try:
         yield
@@ -128,7 +132,7 @@ def save_sys_path() -> Iterator[None]:
 
 @contextmanager
 def save_sys_std() -> Iterator[None]:
-    """Restore the standard streams after the block, and flush them before and after it."""
+    """Restore the standard streams when the ``with`` block exits, flushing on entry and exit."""
     before = sys.stdin, sys.stdout, sys.stderr
     _flush_output()
     try:
@@ -145,12 +149,12 @@ def _flush_output() -> None:
 
 
 def unique(items: Iterable[Any]) -> Iterator[Any]:
-    """Each item once, in order."""
+    """Iterate over the items in their original order, skipping duplicates."""
     return iter(dict.fromkeys(items))
 
 
 def log_to_null(name: str | None = None) -> None:
-    """Stop a logger from writing messages itself."""
+    """Attach a ``NullHandler`` to a logger, so that it prints nothing on its own."""
     logging.getLogger(name).addHandler(logging.NullHandler())
 
 
@@ -161,8 +165,10 @@ def log_to_stream(
     level: int | None = None,
     debug: bool = False,
 ) -> None:
-    """Make a logger write to a stream, by default standard error. Replaces the stream of an earlier
-    call."""
+    """Send a logger's messages to a stream, by default standard error.
+
+    This replaces the handler that an earlier call installed.
+    """
     logger = logging.getLogger(name)
     for former in [handler for handler in logger.handlers if handler.name == _HANDLER]:
         logger.removeHandler(former)
