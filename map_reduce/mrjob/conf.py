@@ -102,8 +102,8 @@ def read_conf(where: str | None, paths: Sequence[str] | None) -> RunnerConf:
 
 def find_mrjob_conf() -> str | None:
     """Return the first existing file on the ``mrjob.conf`` search path, or None."""
-    places = map(expand_path, combine_lists(os.environ.get(CONF_VARIABLE) or None, DEFAULT_PATHS))
-    return next(filter(os.path.exists, places), None)
+    paths = map(expand_path, combine_lists(os.environ.get(CONF_VARIABLE) or None, DEFAULT_PATHS))
+    return next(filter(os.path.exists, paths), None)
 
 
 def load_opts_from_mrjob_confs(
@@ -151,7 +151,9 @@ def combine_lists(*seqs: Any) -> list[Any]:
 def combine_cmds(*cmds: Any) -> list[str] | None:
     """Return the last command that is not None, as a list of arguments."""
     last = combine_values(*cmds)
-    return None if last is None else shlex_split(last) if isinstance(last, str) else [*last]
+    if last is None:
+        return None
+    return shlex_split(last) if isinstance(last, str) else [*last]
 
 
 def combine_dicts(*dicts: Mapping[Any, Any] | None) -> dict[Any, Any]:
@@ -233,7 +235,10 @@ def _merge_list(former: list[str] | None, later: Any) -> list[str]:
     if isinstance(later, Cleared):
         former = None
         later = later.value
-    later = [] if later is None else later if isinstance(later, list) else [later]
+    if later is None:
+        later = []
+    elif not isinstance(later, list):
+        later = [later]
     return [*(former or []), *map(str, later)]
 
 
@@ -290,8 +295,8 @@ def _read_sections(
     content = _check_mapping(path, _parse_file(path))
     includes = content.get("include") or []
     for included in [includes] if isinstance(includes, str) else includes:
-        beside = os.path.join(os.path.dirname(real_path), expand_path(included))
-        yield from _read_sections(beside, section, seen)
+        included_path = os.path.join(os.path.dirname(real_path), expand_path(included))
+        yield from _read_sections(included_path, section, seen)
     runners = _check_mapping(path, content.get("runners"))
     yield path, _check_mapping(path, runners.get(section))
 

@@ -37,8 +37,8 @@ class Filesystem:
                 yield from (_with_key(match, store.path, key) for key in keys if key[-1] != "/")
             elif os.path.isdir(match):
                 prefix = "file://" if is_address(path_glob) else ""
-                below = os.walk(match, followlinks=True)
-                paths = (os.path.join(at, name) for at, _, names in below for name in names)
+                tree = os.walk(match, followlinks=True)
+                paths = (os.path.join(folder, name) for folder, _, names in tree for name in names)
                 yield from (prefix + path for path in sorted(paths))
             else:
                 yield f"file://{match}" if is_address(path_glob) else match

@@ -77,19 +77,20 @@ def _stored_sizes(address: str) -> dict[str, int | None]:
     from map_reduce.client.inputs.discovery.urls import find_files
     from map_reduce.readers.storage.store_errors import FolderError
 
-    below = f"{address.rstrip('/')}/**"
+    recursive_pattern = f"{address.rstrip('/')}/**"
     is_folder = address.endswith("/") and not address.lower().startswith("http")
     try:
-        found = find_files(below if is_folder else address, Storage())
+        found = find_files(recursive_pattern if is_folder else address, Storage())
     except InputUnreadableError as error:
         if not isinstance(error.__context__, FolderError):
             raise
-        found = find_files(below, Storage())
+        found = find_files(recursive_pattern, Storage())
     except InputMissingError as error:
         if is_folder or address.lower().startswith("http"):
             raise
         try:
-            found = find_files(below, Storage())  # a pattern can match folders
+            # The pattern might match folders instead of files.
+            found = find_files(recursive_pattern, Storage())
         except InputMissingError:
             raise error from None
     for text in found.warnings:

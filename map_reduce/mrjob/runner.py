@@ -358,9 +358,9 @@ class MRJobRunner:
                 return dict(enumerate(paths)), whole
             return WholeFiles(*paths, binary=True), whole
         empty = [uri for uri, file in zip(uris, files, strict=True) if file.is_empty]
-        if not (filled := [file.path for file in files if not file.is_empty]):
+        if not (non_empty := [file.path for file in files if not file.is_empty]):
             return {0: ""}, StepFunction(program, plan, EmptyFileMapper, order, empty)
-        lines = Files(*filled, errors="surrogateescape")
+        lines = Files(*non_empty, errors="surrogateescape")
         return lines, StepFunction(program, plan, FileLineMapper, order, empty)
 
     def _input_files(self) -> list[NamedFile]:
@@ -403,8 +403,8 @@ def _as_failed_step(error: MapReduceError, number: int, steps: int) -> StepFaile
     # A dynamically created exception class cannot be pickled by name.
     if type(failure) is not StepFailedException:
         type(failure).__reduce__ = lambda _: (_as_failed_step, (error, number, steps))  # type: ignore[method-assign, assignment]
-    facts = vars(StepFailedException(str(error), number, steps))
-    vars(failure).update(facts | vars(error), original=getattr(error, "original", None))
+    step_attributes = vars(StepFailedException(str(error), number, steps))
+    vars(failure).update(step_attributes | vars(error), original=getattr(error, "original", None))
     return failure
 
 
@@ -422,7 +422,10 @@ def _foreign_settings(job: RunnableJob) -> list[str]:
 def _option_files(job: RunnableJob) -> Iterable[str]:
     for dest in sorted(job._mrjob.file_dests):
         value = getattr(job.options, dest)
-        yield from value if isinstance(value, list) else [value] if value is not None else []
+        if isinstance(value, list):
+            yield from value
+        elif value is not None:
+            yield value
 
 
 def _job_options(

@@ -88,8 +88,8 @@ def run_commands(options: Namespace) -> None:
 def named_files(options: Namespace) -> Iterable[str]:
     """Yield the files below the current folder that the commands mention, so they can be
     uploaded."""
-    texts = [text for role in COMMANDS if (text := getattr(options, role))]
-    words = {os.path.normpath(word) for text in texts for word in shlex.split(text)}
+    commands = [command for role in COMMANDS if (command := getattr(options, role))]
+    words = {os.path.normpath(word) for command in commands for word in shlex.split(command)}
     for word in sorted(words):
         if os.path.isfile(word) and not word.startswith(("/", "..")):
             yield f"{word}#{word}"

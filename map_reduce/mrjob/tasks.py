@@ -264,8 +264,8 @@ def _announce_task(role: str, step: int, number: int) -> None:
 
 
 def _announce_input(uri: str, start: int, length: int) -> None:
-    facts = {"file": uri, "start": start, "length": length}
-    os.environ.update(jobconf_to_env({f"mapreduce.map.input.{k}": v for k, v in facts.items()}))
+    settings = {"file": uri, "start": start, "length": length}
+    os.environ.update(jobconf_to_env({f"mapreduce.map.input.{k}": v for k, v in settings.items()}))
 
 
 def to_uri(path: str) -> str:

@@ -47,8 +47,8 @@ def shlex_split(text: str = "", *, s: str | None = None) -> list[str]:
 
 def file_ext(filename: str) -> str:
     """Return a file name's full extension, starting at its first dot. Leading dots are ignored."""
-    _, dot, ending = os.path.basename(filename).lstrip(".").partition(".")
-    return dot + ending
+    _, dot, extension = os.path.basename(filename).lstrip(".").partition(".")
+    return dot + extension
 
 
 def expand_path(path: str) -> str:
@@ -94,9 +94,9 @@ def zip_dir(
     paths = [os.path.join(at, n) for at, _, names in os.walk(dir, followlinks=True) for n in names]
     with zipfile.ZipFile(out_path, "w", zipfile.ZIP_DEFLATED) as archive:
         for path in paths:
-            inside = os.path.relpath(path, dir)
-            if filter is None or filter(inside):
-                archive.write(path, os.path.join(prefix, inside))
+            relative_path = os.path.relpath(path, dir)
+            if filter is None or filter(relative_path):
+                archive.write(path, os.path.join(prefix, relative_path))
 
 
 @contextmanager
