@@ -2,15 +2,15 @@
 
     your script                                          the engine's workers
     ServerInterface ── embedded node ── EnginePool ── submit ──▶ host.py ── worker processes
-                       master, results      ◀── outcomes ───────┘   └── bytes that stay,
+                       master, results      ◀── outcomes ───────┘   └── output stored
                                                                         for later calls
 
-The engine only runs functions and passes on the bytes that they return (:class:`Engine`). The
-simplest engine runs them on executors of the standard library, and similar ones: MPI, loky, parsl.
+An engine only runs functions and transfers the bytes that they return (:class:`Engine`). The
+simplest engine uses a ``concurrent.futures`` executor, such as those of MPI, loky or parsl.
 
-The rest is the same code as on a ring: an embedded node splits and schedules the job, and worker
-processes beside the engine's own run the attempts. So equal keys, order, counters, bad records and
-errors work in the same way everywhere. For the reasons see
+Everything else is the same code as on a ring: an embedded node splits and schedules the job, and
+the attempts run in child processes of the engine's workers. Key equality, ordering, counters, bad
+records and errors therefore behave the same everywhere. For the rationale, see
 docs/decisions/0032-engines-run-functions.md
 
 ``host.py`` runs on the engine's workers, and the rest runs in the script. Start with
@@ -33,9 +33,9 @@ EngineFunction = Callable[[bytes, Sequence[bytes]], tuple[bytes, bytes]]
 
 
 class Slice(NamedTuple):
-    """Bytes ``first`` … ``last`` - 1 of those that an earlier call has kept in the engine.
+    """The byte range ``[first:last]`` of the output that an earlier call stored in the engine.
 
-    ``kept`` is the engine's reference to them (:attr:`Returned.kept`).
+    ``kept`` is the engine's reference to that output (:attr:`Returned.kept`).
     """
 
     kept: Any
@@ -44,68 +44,77 @@ class Slice(NamedTuple):
 
 
 class EngineCall(NamedTuple):
-    """A call of ``function(argument, [the bytes of each slice])`` on any worker.
+    """A call of ``function(argument, [the bytes of each slice])`` on any of the engine's workers.
 
-    The function returns two ``bytes``: the first is sent to this process, and the second stays in
-    the engine for later calls. It can be imported wherever map-reduce is installed.
+    The function returns two ``bytes`` objects: a reply that is sent to this process, and output
+    that is stored in the engine for later calls. It is importable wherever map-reduce is installed.
     """
 
     function: EngineFunction
     argument: bytes
     slices: tuple[Slice, ...] = ()
     stop: Callable[[], None] = lambda: None
-    """Ends the call early if it is called in the process that runs it. For engines that can call a
-    function there meanwhile."""
+    """A function that aborts the call if it is invoked in the process that is running the call.
+
+    This is for engines that can run a function in that process during the call.
+    """
     is_replicated: bool = False
-    """Whether the engine will be asked to ``replicate`` the bytes that the call keeps."""
+    """Whether the engine will be asked to ``replicate`` the call's stored output."""
 
 
 class Returned(NamedTuple):
-    """The result of a call. ``told`` is the reply that is sent to this process. ``kept`` refers to
-    the bytes that stay in the engine, which can delete them when no reference is left."""
+    """The result of an engine call.
+
+    Attributes:
+        told: the reply that is sent to this process.
+        kept: a reference to the output that is stored in the engine. The engine can delete the
+            output once no reference to it remains.
+    """
 
     told: bytes
     kept: Any
 
 
 class Engine(Protocol):
-    """Runs functions on many processors. Safe to use from many threads.
+    """The interface of a backend that runs functions in parallel. It must be thread-safe.
 
-    The output of a pipeline's stages stays in an engine that also has the method
-    ``replicate(kept)``. It sees to it that two workers have the kept bytes, if there are two, and
-    can wait for that. It returns a reference to bytes that the engine never computes again. It is
-    called again with that reference when workers have come or gone, and can raise
-    ``BlockMissingError`` if no worker has the bytes.
+    If an engine also has a ``replicate(kept)`` method, the output of a pipeline's stages is stored
+    in the engine. The method ensures that two workers have the stored output, if there are two, and
+    may block until they do. It returns a reference to data that the engine never recomputes. It is
+    called again with that reference whenever workers join or leave, and can raise
+    ``BlockMissingError`` if no worker has the data.
     """
 
     @property
     def slots(self) -> int:
-        """How many calls run at the same time. It is read every second, can change, and can be 0.
+        """Number of calls that can run concurrently. It is polled every second, and can be 0.
 
-        Three more attributes are optional: ``at_once``, if the engine should get more calls at a
-        time; ``slots_per_process``, if one process never runs all of them; and ``workers``, the
-        set of their names, which shows that one was replaced.
+        The number can change over time. Three related attributes are optional:
+
+        - ``at_once``: the number of calls to keep submitted, if that should exceed ``slots``.
+        - ``slots_per_process``: the number of slots per process, if no process has all of them.
+        - ``workers``: the set of worker names, which reveals when a worker has been replaced.
         """
 
     def submit(self, calls: Sequence[EngineCall]) -> Sequence[Future[Returned]]:
-        """Start calls, in any order. Returns a future for each without waiting.
+        """Start the calls in any order, and return a future for each without blocking.
 
-        The engine can repeat a call that fails, or put the exception in its future. ``cancel()`` of
-        a future means that the call is no longer needed. Bytes that are lost can be computed
-        again; or else the calls that read them must fail.
+        If a call fails, the engine can retry it or set the exception on its future. Cancelling a
+        future signals that the call is no longer needed. Lost output must either be recomputed, or
+        cause the calls that read it to fail.
         """
 
     def close(self) -> None:
-        """End everything that was started for this engine alone."""
+        """Shut down any resources that were started solely for this engine."""
 
 
 class ExecutorEngine:
-    """An :class:`Engine` that runs calls on an executor. Bytes that they keep stay in this process.
+    """An :class:`Engine` that runs calls on an executor, and stores their output in this process.
 
     Args:
-        executor: the executor; it stays open.
-        slots: how many calls run at once; by default the executor's number of workers or, if
-            unknown, of this machine's processors.
+        executor: the executor, which is not shut down with the engine.
+        slots: the number of concurrent calls. It defaults to the executor's number of workers or,
+            if that is unknown, to this machine's number of CPUs.
     """
 
     def __init__(self, executor: Executor, slots: int | None = None) -> None:
@@ -121,7 +130,7 @@ class ExecutorEngine:
         return self._executor.submit(_execute, call.function, call.argument, data)
 
     def close(self) -> None:
-        """Does nothing: the executor belongs to the user."""
+        """Do nothing, because the executor belongs to the user."""
 
 
 def _execute(function: EngineFunction, argument: bytes, data: Sequence[bytes]) -> Returned:
