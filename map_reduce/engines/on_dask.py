@@ -138,8 +138,7 @@ class DaskEngine:
         return argument
 
     def replicate(self, kept: DaskKept) -> DaskKept:
-        """Ensure that two workers have the data, preferably on different machines. See
-        ``Engine``."""
+        """Copy the data to a second worker, preferably on another machine. See ``Engine``."""
         holders = self._client.sync(self._client.scheduler.who_has, keys=kept.keys)
         copies = {holders[each.key][0]: each for each in kept.futures if holders.get(each.key)}
         if not copies:

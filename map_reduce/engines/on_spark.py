@@ -105,8 +105,7 @@ class SparkEngine:
 
     @classmethod
     def at(cls, address: str) -> SparkEngine:
-        """Connect to a Spark master, given as ``HOST:PORT`` or in any form ``spark-submit``
-        accepts.
+        """Connect to a Spark master at ``HOST:PORT``, or to any ``spark-submit`` master.
 
         Examples are ``local[4]`` and ``yarn``. An empty address selects the active session, or else
         the one that Spark's own settings describe.

@@ -29,8 +29,7 @@ class EngineSize:
         self.slots, self.at_once, self.slots_per_process, self.workers = self._measure()
 
     def follow(self, changed: Callable[[], None]) -> None:
-        """Start a thread that polls the engine's capacity and calls ``changed`` after each
-        change."""
+        """Poll the engine's capacity in a thread, and call ``changed`` after each change."""
         threading.Thread(
             target=self._run, args=(changed,), name="map-reduce-engine-size", daemon=True
         ).start()

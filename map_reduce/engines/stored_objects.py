@@ -37,8 +37,10 @@ def is_intact(data: bytes, checksums: tuple[int, int]) -> bool:
 
 
 class KeptBytes:
-    """Data stored in the engine, in parts of the given sizes. ``kept`` is the engine's
-    reference."""
+    """Data that is stored in the engine, in parts of the given sizes.
+
+    ``kept`` is the engine's reference to the data.
+    """
 
     def __init__(self, kept: Any, sizes: Sequence[int], checksums: Sequence[int] = ()) -> None:
         self.kept = kept

@@ -32,8 +32,7 @@ SURVEY_TIMEOUT_S = 600.0
 
 
 class Sites:
-    """Tracks an engine's sites, which are groups of workers with the same environment.
-    Thread-safe."""
+    """A thread-safe registry of an engine's sites: groups of workers with one environment."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

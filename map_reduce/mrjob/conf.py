@@ -195,8 +195,7 @@ def combine_path_lists(*path_seqs: Any) -> list[str]:
 
 
 def combine_opts(combiners: Mapping[str, Any], *opts_list: Any) -> dict[str, Any]:
-    """Merge option dicts, using each option's function in ``combiners`` or
-    :func:`combine_values`."""
+    """Merge option dicts with the functions in ``combiners``, or else :func:`combine_values`."""
     values: dict[str, list[Any]] = {}
     for opts in opts_list:
         for name, value in (opts or {}).items():

@@ -111,8 +111,10 @@ class _ValueAlone:
 
 
 class JSONProtocol(_Json, _KeyAndValue):
-    """Encodes the key and value as JSON. Tuples are read back as lists, and dict keys as
-    strings."""
+    """Encodes the key and value as JSON.
+
+    Tuples are read back as lists, and dict keys as strings.
+    """
 
 
 class JSONValueProtocol(_Json, _ValueAlone):
@@ -168,8 +170,7 @@ class TextProtocol:
 
 
 class TextValueProtocol:
-    """Treats the whole line as the value, in UTF-8. Lines with invalid UTF-8 are read as
-    Latin-1."""
+    """Treats the whole line as the value, decoded as UTF-8 with a fallback to Latin-1."""
 
     def read(self, line: bytes) -> tuple[None, str]:
         return None, text_of(line)

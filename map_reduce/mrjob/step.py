@@ -131,8 +131,7 @@ class MRStep:
         return {"type": "script", **({"pre_filter": pre_filter} if pre_filter else {})}
 
     def calls(self, role: str, number: int) -> bool:
-        """Return whether Python functions, rather than a command, handle this role in step
-        ``number``.
+        """Return whether step ``number`` runs Python functions, not a command, for this role.
 
         The first step reads the input, so it always has a mapper.
         """
@@ -153,8 +152,10 @@ def identity_mapper(key: Any, value: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def identity_reducer(key: Any, values: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield each value with its key. This is the default if only ``_init`` or ``_final`` is
-    given."""
+    """Yield each value unchanged with its key.
+
+    This is the default reducer of a step that only has an ``_init`` or ``_final`` function.
+    """
     for value in values:
         yield key, value
 

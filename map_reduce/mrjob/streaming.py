@@ -86,8 +86,7 @@ def run_commands(options: Namespace) -> None:
 
 
 def named_files(options: Namespace) -> Iterable[str]:
-    """Yield the files below the current folder that the commands mention, so they can be
-    uploaded."""
+    """Yield upload specs for the files below the current folder that the commands mention."""
     commands = [command for role in COMMANDS if (command := getattr(options, role))]
     words = {os.path.normpath(word) for command in commands for word in shlex.split(command)}
     for word in sorted(words):

@@ -221,8 +221,7 @@ class FileLineMapper(StepMapper):
         return self._to_pairs(self._stage.feed(line.encode("utf-8", "surrogateescape")))
 
     def _file_number(self, uri: str) -> int:
-        """Return a file's index, allowing for stdin having a different name here than in the
-        script."""
+        """Return an input file's index. Standard input has a different name in a task."""
         return self._order.get(uri, self._order.get(to_uri(STANDARD_INPUT), len(self._order)))
 
     def _first_filled(self) -> int:
@@ -292,8 +291,11 @@ class WholeFileMapper(StepMapper):
         self._order = function.order
 
     def take(self, pairs: Any, file: str | bytes) -> Iterable[Any]:
-        """Map one file, given as (index, path) if it is readable in place, else (path,
-        contents)."""
+        """Run ``mapper_raw`` on one file.
+
+        The arguments are the file's index and path if it can be read in place, and otherwise its
+        path and contents.
+        """
         self._position = pairs
         name, path = (pairs, "") if isinstance(file, bytes) else (file, file)
         if isinstance(file, bytes):

@@ -180,8 +180,7 @@ def _build_pickle(value: Any, builder: BundleBuilder, private: bool, has_seed: b
 
 
 def _prepend_bundle(bundle: bytes, pickled: bytes, arrive: Callable[..., None]) -> bytes:
-    """Return a pickle that calls ``arrive(bundle)``, discards the result, and then loads
-    ``pickled``.
+    """Prefix a pickle with a call of ``arrive(bundle)``, whose result is discarded.
 
     The prefix memoizes nothing, so the memo indexes in ``pickled`` remain valid.
     """
@@ -311,8 +310,7 @@ class BundleBuilder:
         return pickle.dumps(call, PROTOCOL)
 
     def add_buffers(self, added: Sequence[memoryview], /) -> Sequence[int]:
-        """Add the out-of-band buffers of a nested pickle to the bundle, and return their
-        indexes."""
+        """Add a nested pickle's out-of-band buffers to the bundle, and return their indexes."""
         self._nested_buffers += added
         return range(len(self._nested_buffers) - len(added), len(self._nested_buffers))
 
@@ -402,8 +400,7 @@ class BundleBuilder:
         return _TrackingPickler(file, self, "")
 
     def trace_import_sites(self) -> tuple[tuple[str, int], ...]:
-        """Return the (module, line) pairs of the imports that started the job and that workers
-        repeat.
+        """Return the (module, line) of each import that led to the job and that workers repeat.
 
         Call :meth:`build` first.
 
@@ -712,8 +709,7 @@ class BundleBuilder:
         return sorted(self.generator_notes | seeded)
 
     def keep_lines(self, code: types.CodeType, namespace: Mapping[str, Any]) -> None:
-        """Store the source lines of code that is sent by value, so that tracebacks can show
-        them."""
+        """Store the source lines of code that is sent by value, for use in tracebacks."""
         snippets = self._lines.setdefault(code.co_filename, {})
         if code.co_firstlineno not in snippets:
             lines = linecache.getlines(code.co_filename, dict(namespace))

@@ -131,8 +131,7 @@ class Command:
         }
 
     def find_unsent(self, names: Iterable[str], *, is_inline: bool) -> _Variables:
-        """Return the reachable variables that differ from a fresh import but are not sent to
-        workers.
+        """Return the reachable variables that differ from a fresh import but are not sent.
 
         Warns about each of them unless the run is inline. If the fresh import fails, returns all
         variables that might differ.
@@ -235,8 +234,10 @@ class _OrderedPickler(Pickler):
 
 
 def _digest_pickle(value: Any) -> int | None:
-    """Return a digest of a value's pickle, or None on failure. It covers third-party objects
-    too."""
+    """Return a digest of a value's pickle, or None if it cannot be pickled.
+
+    Unlike ``digest_state``, this also covers objects from other packages.
+    """
     file = io.BytesIO()
     try:
         _OrderedPickler(file).dump(value)
@@ -295,8 +296,7 @@ def _uses_this_library(module: types.ModuleType) -> bool:
 
 
 def _imported_roots(code: types.CodeType) -> set[str]:
-    """Return a superset of the top-level packages that the code imports, without disassembling
-    it."""
+    """Return a cheap superset of the top-level packages that the code imports."""
     return {_root_of(name) for name in code.co_names}
 
 

@@ -32,8 +32,10 @@ answer_script()
 
 
 def call_in_new_process(function: Callable[[], T], *modules: str) -> T | None:
-    """Call ``function``, which imports ``modules``, in a new process. On failure, warn and return
-    None."""
+    """Call a function that imports ``modules`` in a new process, and return its result.
+
+    On failure, warn and return None.
+    """
     specs = (getattr(sys.modules.get(name), "__spec__", None) for name in modules)
     if any(getattr(spec, "_initializing", False) for spec in specs):
         # The module is still being imported, so importing it in the new process would start the

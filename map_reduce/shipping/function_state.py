@@ -120,8 +120,7 @@ def _changes_variable(
 
 
 def _look_up(value: Any, name: str) -> Any:
-    """Look up an attribute without running any of the object's code. Return None if it is
-    missing."""
+    """Return an attribute, or None, without running any of the object's own code."""
     found = getattr_static(value, name, None)
     is_method = type(found) is FunctionType and found is getattr_static(type(value), name, None)
     return MethodType(found, value) if is_method else found

@@ -142,8 +142,7 @@ def _find_named_packages(module: types.ModuleType | None) -> set[str]:
 
 
 def select_preloadable(names: Iterable[str]) -> list[str]:
-    """Return the given modules that are preloadable and already imported from installed
-    packages."""
+    """Filter module names to the preloadable ones that were imported from installed packages."""
     imported = PRELOADABLE_MODULES.intersection(names) & sys.modules.keys()
     return sorted(name for name in imported if not is_user_module(sys.modules[name]))
 

@@ -50,8 +50,7 @@ class _MarkingPickler(ValuePickler):
 
 
 def pickle_by_value(value: Any) -> bytes:
-    """Pickle a value with all user-defined objects by value, for functions that run in this
-    process."""
+    """Pickle all user-defined objects by value, for functions that run in this process."""
     return dump_bytes(value, _MarkingPickler)
 
 
@@ -102,8 +101,7 @@ def unpickle(data: bytes) -> Any:
 
 
 def unpickle_next(file: BinaryIO, replaced: tuple[Any, Any] | None = None) -> Any:
-    """Load the next pickle from a file, like :func:`unpickle`. Raise EOFError at the end of the
-    file.
+    """Load a file's next pickle, like :func:`unpickle`. Raise EOFError if there is none.
 
     ``replaced`` is a pair of a function that the pickle may refer to and a substitute to call
     instead.

@@ -354,8 +354,7 @@ class Snapshot:
         return node._replace(parts=self._parts(form, value, location))
 
     def _installed_name(self, value: Any) -> tuple[str, str] | None:
-        """Return the module and name of an object that workers can import from an installed
-        module."""
+        """Return (module, name) if workers can import the object from an installed module."""
         kind = type(value)
         if issubclass(kind, types.ModuleType):
             is_named = sys.modules.get(value.__name__) is value and not is_user_module(value)

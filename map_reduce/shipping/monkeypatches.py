@@ -415,15 +415,16 @@ def _user_registrations(path: AttributePath, kind: type) -> Iterator[tuple[Attri
 
 
 def _is_registered(kind: type) -> bool:
-    """Return whether the script might have registered this class as a virtual subclass of an
-    ABC."""
+    """Return whether the script might have registered this class with a standard ABC."""
     root = kind.__module__.partition(".")[0]
     return _is_user_object(kind) or (root != "builtins" and root in sys.stdlib_module_names)
 
 
 def _user_entries(path: AttributePath, value: Any) -> Any:
-    """Return a deferred call that adds the user's entries to a dict, or ``value`` if it has
-    none."""
+    """Return a deferred call that adds the user's entries to a dict.
+
+    If ``value`` is not a dict with such entries, it is returned unchanged.
+    """
     user_entries = (
         {k: v for k, v in [*value.items()] if _is_user_object(v)} if type(value) is dict else {}
     )

@@ -115,8 +115,10 @@ Each worker gets a new object of the same type, as it would after a fork. Locks 
 
 
 def _reduce_own_pool(pool: Any) -> Any:
-    """Pickle a ``Pool`` as an inactive instance. A global such as DEAP's toolbox can refer to
-    it."""
+    """Pickle a ``Pool`` as an inactive instance.
+
+    A global variable, such as DEAP's toolbox, can refer to the pool.
+    """
     return object.__new__, (type(pool),)
 
 

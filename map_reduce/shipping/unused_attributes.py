@@ -55,8 +55,7 @@ def member_functions(member: Any) -> Iterator[types.FunctionType]:
 def drop_unused_attributes(
     functions: Sequence[Any], pickles: Callable[[Any], bool]
 ) -> tuple[Any, ...] | None:
-    """Return the functions, rebound to copies of their objects without unused unpicklable
-    attributes.
+    """Rebind functions to copies of their objects that omit unused, unpicklable attributes.
 
     Returns None if there are no such attributes.
     """
