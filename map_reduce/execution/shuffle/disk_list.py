@@ -1,24 +1,26 @@
-"""Keeps the values of one key on disk, for reduce, if they do not fit in memory.
+"""Stores the values of one key on disk, for reduce, if they do not fit in memory.
 
-    append, extend ──▶ DiskValuesBuilder ──▶ pieces in a file: [v v v …][v v v …][v v …]
+    append, extend ──▶ DiskValuesBuilder ──▶ chunks in a file: [v v v …][v v v …][v v …]
                             │
                             └─ view() ──▶ DiskValues, for the user: a list that reads them on demand
 
-:class:`DiskValues` is a list: for ``isinstance``, and in all its operations. Its items are
-described by *runs*: ranges of the file, and lists of later additions. Slicing, joining, extending
-and reversing create new runs and read nothing::
+:class:`DiskValues` behaves like a list, both for ``isinstance`` and in all its operations. Its
+items are described by *runs*. A run is either a range of the file or an in-memory list of values
+that were added later. Slicing, concatenating, extending and reversing only create new runs, without
+reading the file::
 
     values                      runs    file 0 … 999,999
     values[2:] + ["x"]                  file 2 … 999,999 │ ["x"]
     values.insert(5, "y")               file 0 … 4 │ ["y"] │ file 5 … 999,999
 
-``value_file.py`` explains how changes of mutable values are kept.
+``value_file.py`` explains how changes to mutable values are preserved.
 
-**Functions written in C can read a list without its methods.** Most do so only with plain lists,
-and iterate over any other. The rest take the length of the plain list underneath (``array.array``),
-or its items too (``heapq.heapify``). So under a :class:`DiskListValues` is a plain list of the same
-length, whose items raise an error on any use; the error says what to do. If even that list does not
-fit in memory, the values are a :class:`DiskValues`, which no C function takes for a list.
+**C functions can read a list without calling its methods.** Most of them do so only for exact
+lists, and iterate over subclasses. Others read the length of the underlying list (``array.array``),
+or even its items (``heapq.heapify``). The list underlying a :class:`DiskListValues` therefore has
+the correct length, and is filled with placeholders that raise a helpful error on any use. If even
+the placeholders do not fit in memory, we use a :class:`DiskValues`, which C functions do not accept
+as a list.
 """
 
 from __future__ import annotations
@@ -39,29 +41,29 @@ from map_reduce.execution.shuffle.serialization import count_that_fits
 from map_reduce.execution.shuffle.value_file import ValueFile, ValuePiece, ValuesVersion
 
 VALUES_MAX = 1 << 13
-"""The most values in a piece."""
+"""Maximum number of values per chunk."""
 
 PIECE_BYTES_MAX = 1 << 19
-"""The approximate limit of a piece. Small, since reading one value means reading its piece."""
+"""Approximate size limit of a chunk. It is small because reading one value loads a whole chunk."""
 
 VALUES_AT_FIRST = 1 << 8
-"""How many values are held until their size is known."""
+"""Number of values to buffer before the first write, while their size is still unknown."""
 
 RUNS_MAX = 1 << 8
-"""If a list was changed in more places than this, all its values are loaded into memory."""
+"""Maximum number of runs. A list that edits have fragmented further is loaded into memory."""
 
 SORTED_VALUES, SORTED_BYTES = 1 << 17, 8 << 20
 """How much is sorted in memory at a time."""
 
 FAN_IN = 16
-"""How many sorted parts are merged at a time."""
+"""Maximum number of sorted runs to merge at a time."""
 
 _Read = Callable[[ValuePiece, Any], Any]
-"""Returns the value at a position of a piece, or the values in a slice."""
+"""A function that reads the value at an index of a chunk, or the values in a slice of it."""
 
 
 class _PieceList:
-    """Values in a file. More can be added; existing ones keep their places."""
+    """An append-only sequence of values that is stored as chunks in a file."""
 
     __slots__ = ("bytes", "ends", "file", "pieces", "version")
 
@@ -69,15 +71,19 @@ class _PieceList:
         self.file = file
         self.version = ValuesVersion()
         self.pieces: list[ValuePiece] = []
-        self.ends: list[int] = []  # how many values there are up to the end of each piece
+        # For each chunk, the cumulative number of values up to its end.
+        self.ends: list[int] = []
         self.bytes = 0
 
     def __len__(self) -> int:
         return self.ends[-1] if self.ends else 0
 
     def add(self, values: list[Any], pinned: Container[int]) -> int:
-        """Write all values, or none if this raises. Returns how many the last piece has. For
-        ``pinned`` and the errors, see :meth:`ValueFile.write`."""
+        """Append the values atomically, and return the number of values in the last chunk.
+
+        If this raises, no value is added. See :meth:`ValueFile.write` for ``pinned`` and the
+        errors.
+        """
         new_pieces: list[tuple[ValuePiece, int]] = []
         first = count = 0
         while first < len(values):
@@ -93,17 +99,17 @@ class _PieceList:
         return count
 
     def find(self, position: int) -> tuple[ValuePiece, int, int]:
-        """The piece with this value, the value's position there, and the piece's length."""
+        """Return the chunk that holds a value, the value's index in it, and the chunk's length."""
         number = bisect_right(self.ends, position)
         before = self.ends[number - 1] if number else 0
         return self.pieces[number], position - before, self.ends[number] - before
 
 
 class DiskValuesBuilder:
-    """Collects a key's values, in place of its list in ``Groups``.
+    """Collects a key's values on disk. It replaces the key's list in ``Groups``.
 
     Args:
-        pinned: the ids of the values that user code may hold.
+        pinned: the ids of the values that user code might still reference.
     """
 
     def __init__(self, file: ValueFile, pinned: Container[int] = ()) -> None:
@@ -128,11 +134,11 @@ class DiskValuesBuilder:
         return len(self._pieces) + len(self._in_memory)
 
     def view(self) -> DiskValues:
-        """All values, for reduce. After this, no more can be added."""
+        """Return all values as a list for reduce. No values can be added afterwards."""
         return _new_user_list(self._pieces.file, [self.finish()])
 
     def finish(self) -> _FileRange:
-        """Write the rest, and return all values."""
+        """Flush the buffered values, and return the file range that covers all values."""
         self._write()
         return _FileRange(self._pieces)
 
@@ -144,7 +150,7 @@ class DiskValuesBuilder:
 
 
 class _FileRange:
-    """Some of the values in a file, given by a range of their positions."""
+    """A lazy slice of the values in a file, defined by a range of indices."""
 
     __slots__ = ("pieces", "range")
 
@@ -163,7 +169,10 @@ class _FileRange:
         return self.pieces.file.cache.read(piece, position)
 
     def read_chunk(self, at: int, most: int, read: _Read) -> list[Any]:
-        """A new list of the values from this one on that are in the same piece; at least one."""
+        """Read up to ``most`` values from index ``at``, stopping at the end of their chunk.
+
+        The result is a new list with at least one value.
+        """
         piece, first, length = self.pieces.find(self.range[at])
         step = self.range.step
         room = length - 1 - first if step > 0 else first
@@ -172,7 +181,7 @@ class _FileRange:
         return values
 
     def grows_in(self, file: ValueFile) -> bool:
-        """Whether values that are added to the pieces, in this file, follow this range."""
+        """Return whether this range can be extended by appending to its chunks in ``file``."""
         is_last = self.range.step == 1 and self.range.stop == len(self.pieces)
         return is_last and self.pieces.file is file
 
@@ -186,10 +195,11 @@ _Run = _FileRange | list[Any]
 
 
 class DiskValues:
-    """The values of a key that has too many for memory: a list that reads them from disk.
+    """A disk-backed list of the values of a key that has too many values for memory.
 
-    It can do all that a list can. Operations that need all values in memory still do:
-    ``sorted(values)``, ``list(values)``, ``json.dumps(values)``. ``values.sort()`` does not.
+    It supports all list operations. Functions that build an in-memory copy still need the memory
+    for it, for example ``sorted(values)``, ``list(values)`` and ``json.dumps(values)``. In
+    contrast, ``values.sort()`` sorts on disk.
     """
 
     def __init__(self, file: ValueFile, runs: list[_Run]) -> None:
@@ -215,7 +225,7 @@ class DiskValues:
         return self._ends[-1] if self._ends else 0
 
     def _lists(self, at: int = 0, read: _Read | None = None) -> Iterator[list[Any]]:
-        """Yield the values from this one on, some at a time."""
+        """Yield the values in batches, starting at index ``at``."""
         while at < len(self):
             chunk = self._chunk(at, VALUES_MAX, read)
             yield chunk
@@ -228,12 +238,12 @@ class DiskValues:
         return run.read_chunk(at, most, read or self._file.cache.read)
 
     def _chunk_before(self, at: int, most: int) -> list[Any]:
-        """Some values from this one on, backwards."""
+        """Read up to ``most`` values backwards, starting at index ``at``."""
         runs = self._cut(range(at, max(-1, at - most), -1))
         return DiskValues(self._file, runs)._chunk(0, most)
 
     def _iterators(self, at: int, step: int) -> Iterator[Iterator[Any]]:
-        """Yield iterators over some values each. If the list is changed, the current one ends."""
+        """Yield an iterator for each batch of values. Modifying the list ends the current one."""
         most = VALUES_MAX
         while 0 <= at < len(self):
             values = self._chunk(at, most) if step > 0 else self._chunk_before(at, most)
@@ -248,7 +258,7 @@ class DiskValues:
             most = min(VALUES_MAX, 2 * most) if len(values) == length else max(1, len(values))
 
     def _find(self, at: int) -> tuple[_Run, int]:
-        """The run with this value, and the value's position there."""
+        """Return the run that contains index ``at``, and the corresponding index in the run."""
         number = bisect_right(self._ends, at)
         run = self._runs[number]
         return run, at - self._ends[number] + len(run)
@@ -275,7 +285,7 @@ class DiskValues:
             raise IndexError(message) from None
 
     def _cut(self, wanted: range) -> list[_Run]:
-        """Runs with the values at these positions."""
+        """Return new runs that cover the indices in ``wanted``."""
         runs: list[_Run] = []
         ends = [0, *self._ends]
         numbers = range(len(self._runs))
@@ -344,16 +354,19 @@ class DiskValues:
         return f"[{', '.join(map(repr, self))}]"
 
     def __str__(self) -> str:
-        _refuse()  # otherwise json.dumps(values, default=str) would write one text
+        # Otherwise, json.dumps(values, default=str) would write all values as a single string.
+        _refuse()
 
     def __arrow_array__(self, type: Any = None) -> Any:
-        return sys.modules["pyarrow"].array(list(self), type)  # only pyarrow calls this
+        # Only pyarrow calls this method, so the module is already imported.
+        return sys.modules["pyarrow"].array(list(self), type)
 
     def __sizeof__(self) -> int:
         return object.__sizeof__(self)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        return list, (), None, iter(self)  # other processes get a plain list
+        # Pickle as a plain list, which is what other processes receive.
+        return list, (), None, iter(self)
 
     def copy(self) -> list[Any]:
         return self[:]  # type: ignore[no-any-return]
@@ -384,7 +397,7 @@ class DiskValues:
     __rmul__ = __mul__
 
     def _replace(self, start: int, stop: int, values: list[Any]) -> None:
-        """``self[start:stop] = values``"""
+        """Implement ``self[start:stop] = values``."""
         number = bisect_right(self._ends, start)
         if number < len(self._runs) and stop <= self._ends[number]:
             run = self._runs[number]
@@ -437,7 +450,7 @@ class DiskValues:
 
     @property
     def _in_memory(self) -> list[Any]:
-        """All values, if they are in memory."""
+        """The plain list of all values. Only valid after :meth:`_load_all`."""
         values: Any = self._runs[0] if self._runs else []
         return values  # type: ignore[no-any-return]
 
@@ -481,7 +494,7 @@ class DiskValues:
                 self._write_last()
 
     def _write_last(self) -> None:
-        """Write the last run, which was added, to disk if it can be pickled."""
+        """Move the last run, which holds appended values, to disk if it can be pickled."""
         *runs, added = self._runs
         assert isinstance(added, list)
         pieces = _PieceList(file := self._file.of_this_process())
@@ -490,7 +503,8 @@ class DiskValues:
             runs.pop()
             pieces = before.pieces
             first = before.range.start
-        with suppress(Exception):  # a class can raise anything here: the run stays in memory
+        # Pickling a user's class can raise any exception. The run then stays in memory.
+        with suppress(Exception):
             pieces.add(added, set(map(id, added)))
             self._set([*runs, _FileRange(pieces, range(first, len(pieces)))])
 
@@ -513,15 +527,15 @@ class DiskValues:
         *,
         descending: bool = False,
     ) -> None:
-        """Sort the values with memory for only a part of them at a time.
+        """Sort the values with an external merge sort, which loads one batch at a time.
 
         Args:
-            sort: sorts a part.
-            merged_by: called when all parts are sorted. Returns the key function for comparing
-                values of different parts, or None.
+            sort: a function that returns a sorted batch.
+            merged_by: called after all batches are sorted. It returns the key function for merging
+                the batches, or None.
 
         Raises:
-            Exception: whatever the comparisons raise.
+            Exception: any exception that the comparisons raise.
         """
         cache = self._file.cache
         file = self._file.sibling()
@@ -540,7 +554,8 @@ class DiskValues:
                 part = []
         key = merged_by()
         while len(runs) > 1:
-            file = file.sibling()  # the previous one is deleted with its last reader
+            # Each merge pass writes a new file. The previous file is deleted with its last reader.
+            file = file.sibling()
             parts = [chain.from_iterable(run._lists(read=cache.peek)) for run in runs]
             runs = [
                 _write_list(
@@ -555,8 +570,10 @@ class DiskValues:
         self._set(ordered._runs)
 
     def convert(self, function: Callable[[list[Any]], list[Any]]) -> DiskValues:
-        """Return a new list on disk, with copies of what ``function`` returns for some values at a
-        time. It must neither change nor keep them."""
+        """Apply ``function`` to each batch of values, and return its results as a new disk list.
+
+        The new list holds copies of the results. ``function`` must not modify or retain the values.
+        """
         converted = DiskValuesBuilder(self._file.sibling())
         for chunk in self._lists(read=self._file.cache.peek):
             converted.extend(function(chunk))
@@ -571,7 +588,7 @@ class DiskValues:
 
 
 class DiskListValues(DiskValues, list[Any]):
-    """Values that C code accepts as a list, too."""
+    """A :class:`DiskValues` that really subclasses ``list``, so that C code accepts it too."""
 
     __str__ = DiskValues.__repr__
     _placeholders = 0
@@ -603,9 +620,13 @@ def _write_list(file: ValueFile, values: Iterable[Any], pinned: Container[int]) 
 
 
 def _is_in_place(frame: FrameType) -> bool:
-    """Whether the current instruction is ``+=``. Python also calls ``__radd__`` for that if a plain
-    list is on the left, and would then leave that list unchanged."""
-    from map_reduce.util.bytecode import is_in_place_addition  # late: few jobs add to a list
+    """Return whether the frame's current instruction is ``+=``.
+
+    Python also calls ``__radd__`` for ``plain_list += values``. Without this check, the plain list
+    would not be modified in place.
+    """
+    # Imported lazily, because few jobs concatenate their values.
+    from map_reduce.util.bytecode import is_in_place_addition
 
     return is_in_place_addition(frame.f_code, frame.f_lasti)
 
@@ -626,4 +647,4 @@ _REFUSED = (
 _PLACEHOLDER = type(
     "value on disk (pass list(values))", (), {f"__{name}__": _refuse for name in _REFUSED}
 )()
-"""The item of a list whose values are on disk."""
+"""The dummy item that fills the underlying list of a ``DiskListValues``. Using it raises."""

@@ -10,10 +10,11 @@ from map_reduce.util.native import compiled
 
 
 class Groups(dict[Any, list[Any]]):
-    """Keys with their values, both in the order in which they came.
+    """A dict from each key to its list of values. Keys and values stay in insertion order.
 
-    Filled by ``groups[key].append(value)``, which is as fast as with a defaultdict: only a new key
-    passes through :meth:`__missing__`, which checks it. Of equal keys, the first is kept.
+    Callers fill it with ``groups[key].append(value)``, which is as fast as with a defaultdict,
+    because only new keys are validated, in :meth:`__missing__`. If several keys are equal, the
+    first one represents the group.
     """
 
     __slots__ = ("irregular",)
@@ -21,8 +22,11 @@ class Groups(dict[Any, list[Any]]):
     def __init__(self) -> None:
         super().__init__()
         self.irregular: dict[Any, list[Any]] = {}
-        """The values by form, for keys that are not their own form. The dict itself has the same
-        lists under the first such key. Through this, another NaN finds the first one's values."""
+        """Value lists by canonical form, for the keys that differ from their canonical form.
+
+        The dict itself holds the same lists under the first such key. This index is how a second
+        NaN finds the values of the first NaN.
+        """
 
     def __missing__(self, key: Any) -> list[Any]:
         kind = type(key)
@@ -40,8 +44,11 @@ class Groups(dict[Any, list[Any]]):
         self.irregular.clear()
 
     def take(self, keys: list[Any], counts: list[int] | None, values: list[Any]) -> None:
-        """Add the groups of another dict: for each key ``counts`` values, or one if that is None,
-        which follow one another in ``values``."""
+        """Merge groups that are given as flat lists.
+
+        ``values`` holds the values of all keys consecutively, and ``counts`` holds the number of
+        values per key. If ``counts`` is None, each key has one value.
+        """
         if compiled is not None:
             done = compiled.extend_lists(self, keys, counts, values)
             if done is None:
@@ -51,7 +58,8 @@ class Groups(dict[Any, list[Any]]):
             counts = counts and counts[done:]
         if are_plain(keys) and self.keys().isdisjoint(keys):
             taken = dict(zip(keys, _split_values(counts, values), strict=True))
-            if len(taken) == len(keys):  # no key occurs twice, so no look-up is needed
+            # If all keys are new and distinct, they can be inserted without individual lookups.
+            if len(taken) == len(keys):
                 self.update(taken)
                 return
         if counts is None:
@@ -63,7 +71,7 @@ class Groups(dict[Any, list[Any]]):
 
 
 def _split_values(counts: list[int] | None, values: list[Any]) -> list[list[Any]]:
-    """A new list of values for each key."""
+    """Split the flat list of values into a new list for each key."""
     if counts is None:
         return [[value] for value in values]
     return [values[first:last] for first, last in pairwise(chain((0,), accumulate(counts)))]

@@ -1,8 +1,9 @@
 """Reports exceptions that the methods of a key raise during grouping, partitioning or sorting.
 
-This library compares and hashes keys far from the record that gave them. So an exception from a
-key's ``__eq__``, ``__hash__`` or ``<`` can appear anywhere. It is recognised by its traceback:
-the first function outside this library is one of these methods. Then the user's code is at fault.
+The library compares and hashes keys long after the record that produced them was processed, so an
+exception from a key's ``__eq__``, ``__hash__`` or ``<`` can surface anywhere. We recognise it by
+its traceback: if the first frame outside the library is one of these methods, the error is in the
+user's code.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _METHODS = frozenset(("__eq__", "__ne__", "__hash__", "__lt__", "__le__", "__gt_
 
 
 class KeyMethod(NamedTuple):
-    """The method that raised, and the one or two keys of the call."""
+    """A failed call of a key's hash or comparison method: its name, and the keys involved."""
 
     name: str
     keys: tuple[Any, ...]
@@ -30,7 +31,7 @@ class KeyMethod(NamedTuple):
 
 
 class KeyMethodFailure(UserCodeFailure):
-    """A key's own method raised, and the record that gave the key is unknown here."""
+    """A failure in a key's hash or comparison method, when the source record is unknown."""
 
     affects_whole_job = False
 
@@ -39,11 +40,12 @@ class KeyMethodFailure(UserCodeFailure):
 
 
 def find_key_method(error: BaseException) -> KeyMethod | None:
-    """The key's method that raised ``error``, or None."""
+    """Return the key's hash or comparison method that raised ``error``, or None."""
     for entry in user_frames(error.__traceback__):
         frame = entry.tb_frame
         code = frame.f_code
-        if code.co_filename == functools.__file__:  # of functools.total_ordering
+        # Skip the wrappers that functools.total_ordering generates.
+        if code.co_filename == functools.__file__:
             continue
         if code.co_name not in _METHODS or not code.co_argcount:
             return None
@@ -53,6 +55,6 @@ def find_key_method(error: BaseException) -> KeyMethod | None:
 
 
 def to_key_failure(error: BaseException, kind: type[MapReduceError]) -> KeyMethodFailure | None:
-    """Turn the error into a KeyMethodFailure. Returns None if no method of a key raised it."""
+    """Convert the error to a KeyMethodFailure, or return None if no key method raised it."""
     method = find_key_method(error)
     return None if method is None else KeyMethodFailure(kind, error, method)

@@ -1,31 +1,33 @@
-"""Decides which keys are the same key, and to which partition a key belongs.
+"""Defines key equality across processes, and assigns keys to partitions.
 
-Equal keys must reach the same reduce call, whichever worker processes gave them. Inside a process,
-a dict does that by Python's own rule: equal keys have equal hashes (``1``, ``1.0``, ``True``,
-``Decimal(1)``, an ``IntEnum``, a numpy integer). Between processes, the hash must also be the *same
-number*. All workers of a cluster run with one ``PYTHONHASHSEED`` (``ClusterConfig.hash_seed``),
-which is enough for str, bytes and everything built from them. These problems remain:
+Equal keys must be passed to the same reduce call, no matter which workers emitted them. Within a
+process, a dict achieves this through Python's rule that equal keys have equal hashes (``1``,
+``1.0``, ``True``, ``Decimal(1)``, an ``IntEnum``, a numpy integer). Across processes, a key must
+also hash to the *same number* everywhere. All workers of a cluster share one ``PYTHONHASHSEED``
+(``ClusterConfig.hash_seed``), which is enough for str, bytes and everything built from them. The
+following problems remain:
 
-    key                               trap                             here
+    key                               problem                          solution
     ────────────────────────────────  ───────────────────────────────  ──────────────────────────
-    None, ..., NotImplemented, types  the hash is an address           a stand-in of fixed hash
-    NaN                               unequal to itself                all NaNs share a stand-in
-    range                             its hash may contain None's      a stand-in
-    tuple, frozenset, dataclass       contain any of the above         rebuilt of stand-ins
-    type with object's own __hash__   equal copies hash differently    BadKeyError, unless pickle
-                                                                       gives back the same object
-    other class, e.g. __hash__ by     cannot be seen from outside      the sums of hashes differ
+    None, ..., NotImplemented, types  hashed by memory address         stand-in with a fixed hash
+    NaN                               not equal to itself              all NaNs share a stand-in
+    range                             hash can depend on hash(None)    a stand-in
+    tuple, frozenset, dataclass       can contain any of the above     rebuilt from stand-ins
+    type with object.__hash__         equal copies hash differently    BadKeyError, unless pickle
+                                                                       returns the same object
+    other class, e.g. __hash__ by     not detectable from outside      compare sums of hashes
     hash((self.name, None))                                            (``reduce/hash_check.py``)
 
-:func:`canonical_form` does this: it returns the key itself, or a *stand-in*, an object that
-replaces it. Two keys are the same exactly if their forms are equal, and a form's hash is the same
-in every process. A stand-in has the hash that the real object *would* have, so a stand-in inside a
-tuple does not change the tuple's hash.
+:func:`canonical_form` implements this table. It returns either the key itself or a *stand-in*, an
+object that replaces the key. Two keys are the same if and only if their canonical forms are equal,
+and a canonical form has the same hash in every process. A stand-in has the hash that the real
+object *would* have, so a stand-in inside a tuple does not change the tuple's hash.
 
-``__hash__`` of user classes is trusted. The partition is ``hash((form,))`` modulo a prime, modulo
-the number of partitions. The tuple's hash mixes the bits: ints are their own hash, and keys that
-are all multiples of 64 must still spread over 64 partitions. The prime includes the high bits,
-which matter for floats. Both steps run as C code over whole lists: ``map(hash, zip(keys))``.
+We trust the ``__hash__`` of user classes. A key's partition is ``hash((form,))`` modulo a prime,
+modulo the number of partitions. Hashing a tuple mixes the bits. This is needed because ints hash to
+themselves, and keys that are all multiples of 64 must still spread over 64 partitions. The prime
+brings in the high bits, which matter for floats. Wrapping and hashing run in C over whole lists:
+``map(hash, zip(keys))``.
 """
 
 from __future__ import annotations
@@ -47,12 +49,12 @@ from map_reduce.pickling.ownership import is_user_module
 from map_reduce.util.native import kinds_of
 
 PLAIN = frozenset((str, bytes, int, bool, date))
-"""Exact types whose values are their own form."""
+"""Types whose instances are always their own canonical form. Subclasses do not qualify."""
 
 _OWN_UNLESS_NAN = PLAIN | {float, Decimal, datetime}
 
 FLAT = _OWN_UNLESS_NAN | {type(None)}
-"""The usual types of cells. Their values contain no other key."""
+"""The common types of table cells. Their instances are scalars, and contain no nested keys."""
 
 PRIMES = (
     1_073_741_789,
@@ -64,15 +66,18 @@ PRIMES = (
     1_073_741_689,
     1_073_741_671,
 )
-"""The largest primes below 2**30: one digit of a Python int, so the remainder is fast. The first
-one chooses partitions. Each later one divides keys that the earlier ones put into the same part."""
+"""The largest primes below 2**30, for reducing hashes to partition numbers.
+
+Each fits in one digit of a Python int, which makes the modulo fast. The first prime selects the
+partition. Each later prime subdivides keys that the earlier ones put in the same bucket.
+"""
 
 _INTS = frozenset((int, bool))
 _TUPLES = frozenset((tuple,))
 _PROBE_OF_INTS = hash(1 << 80)
 
 _PROBE = hash(("map-reduce", "a", b"map-reduce", 1 << 80))
-"""Differs in processes with another hash seed, and in builds of Python with other hashes."""
+"""A test hash that differs between processes with different hash seeds or hash algorithms."""
 
 _PLAIN_FINGERPRINTS = frozenset(probe % (1 << 64) for probe in (_PROBE, _PROBE_OF_INTS))
 _Rule = Callable[[Any], Any]
@@ -103,10 +108,10 @@ _CONSTANTS = {
 
 
 def canonical_form(key: Any) -> Any:
-    """The key, or its stand-in if its hash or equality differs between processes.
+    """Return the key, or a stand-in if its hash or equality would differ between processes.
 
     Raises:
-        BadKeyError: a part of the key has the default hash, which is its identity.
+        BadKeyError: a part of the key has the default, identity-based hash.
     """
     kind = type(key)
     if kind in PLAIN:
@@ -115,8 +120,10 @@ def canonical_form(key: Any) -> Any:
 
 
 def are_plain(keys: Collection[Any]) -> bool:
-    """Whether all keys, or the elements of those that are tuples, have plain types, so that each is
-    its own form. Can be False without reason."""
+    """Return whether all keys have ``PLAIN`` types, or are flat tuples of such types.
+
+    Such keys are their own canonical form. The check is conservative: other keys can be, too.
+    """
     kinds = kinds_of(keys) - PLAIN
     if not kinds:
         return True
@@ -125,18 +132,19 @@ def are_plain(keys: Collection[Any]) -> bool:
 
 
 def hash_keys(keys: Iterable[Any], plain: bool) -> Iterator[int]:
-    """A well mixed hash of each key, the same in all worker processes of the cluster.
+    """Return a well-mixed hash for each key, which is the same in all workers of the cluster.
 
-    ``plain``: whether each key is known to be its own form.
+    Args:
+        plain: whether every key is known to be its own canonical form.
     """
     return map(hash, zip(keys if plain else map(canonical_form, keys)))
 
 
 def fingerprint_keys(keys: Collection[Any]) -> int:
-    """A number that is equal in another process only if these keys have the same hashes there.
+    """Return a fingerprint that detects whether these keys hash differently in another process.
 
-    For plain keys it is a constant: one test hash shows whether their hashes agree. For others it
-    is the sum of their hashes, since each type can have its own.
+    For plain keys it is a constant, because one test hash shows whether their hashes agree. For
+    other keys it is the sum of their hashes, because each type can have its own hash function.
     """
     if are_plain(keys):
         return plain_fingerprint(only_ints=kinds_of(keys) <= _INTS)
@@ -144,19 +152,20 @@ def fingerprint_keys(keys: Collection[Any]) -> int:
 
 
 def plain_fingerprint(*, only_ints: bool) -> int:
-    """The fingerprint of keys whose hashes depend only on the build of Python and its hash seed."""
+    """Return the fingerprint of keys whose hashes depend only on the Python build and hash seed."""
     return _PROBE_OF_INTS if only_ints else _PROBE
 
 
 def is_plain_fingerprint(fingerprint: int) -> bool:
-    """Whether this is the fingerprint of plain keys whose hashes are the same in this process."""
+    """Return whether the fingerprint is for plain keys that hash the same way in this process."""
     return fingerprint in _PLAIN_FINGERPRINTS
 
 
 def assign_partitions(hashes: Iterable[int], partitions: int, level: int = 0) -> list[int]:
-    """The partition of each key, 0 … ``partitions`` - 1, from the result of :func:`hash_keys`.
+    """Map the hashes from :func:`hash_keys` to partition numbers in ``range(partitions)``.
 
-    ``level``: how often the keys were divided before, 0 … ``len(PRIMES)`` - 1.
+    Args:
+        level: how many times the keys have already been partitioned, at most ``len(PRIMES) - 1``.
     """
     prime = PRIMES[level]
     return [hashed % prime % partitions for hashed in hashes]
@@ -164,7 +173,7 @@ def assign_partitions(hashes: Iterable[int], partitions: int, level: int = 0) ->
 
 @lru_cache(maxsize=1024)
 def _choose_rule(kind: type) -> _Rule:
-    """The function that gives the form of a type's keys. Decided once for each type."""
+    """Return the function that computes the canonical form for keys of the given type."""
     if kind in _CONSTANTS:
         stand_in = _CONSTANTS[kind]
         return lambda key: stand_in
@@ -191,7 +200,7 @@ def _form_of_class(key: type) -> KeyStandIn:
 
 
 _DICT = _form_of_class(dict)
-"""It is in the key of each row for ``distinct``."""
+"""The precomputed stand-in for ``dict``, which occurs in every row's key for ``distinct``."""
 
 
 def _form_of_other(key: Any) -> Any:
@@ -200,8 +209,8 @@ def _form_of_other(key: Any) -> Any:
         return key
     if isinstance(key, Real | Decimal):
         return _NAN
-    # One key for each such type: a complex NaN, NaT, and pandas' NA, whose comparisons also give
-    # NA.
+    # The remaining keys are not equal to themselves: a complex NaN, NaT, or pandas' NA, whose
+    # comparisons return NA. All such values of one type count as the same key.
     kind = type(key)
     return KeyStandIn(kind, hash((kind.__module__, kind.__qualname__)))
 
@@ -212,8 +221,9 @@ def _form_of_tuple(key: tuple[Any, ...]) -> Any:
     if tuple not in map(type, key):
         flat = tuple([part if type(part) in PLAIN else canonical_form(part) for part in key])
         return key if all(map(is_, flat, key)) else flat
-    # Nested tuples, from the outermost in: each with its remaining items, and the forms of the
-    # items before. Without recursion, since keys can be nested too deeply for that.
+    # Walk nested tuples with an explicit stack, because keys can be nested too deeply for
+    # recursion. Each entry holds a tuple, an iterator over its remaining items, and the canonical
+    # forms of the items so far.
     levels: list[tuple[tuple[Any, ...], Iterator[Any], list[Any]]] = [(key, iter(key), [])]
     while True:
         original, parts, forms = levels[-1]
@@ -234,7 +244,8 @@ def _form_of_frozenset(key: frozenset[Any]) -> Any:
     kinds = kinds_of(members := list(key))
     if kinds <= PLAIN:
         return key
-    if kinds == _TUPLES:  # such as the cells of a row, with their names
+    # Fast path for a set of tuples, such as the (column name, cell) pairs of a row.
+    if kinds == _TUPLES:
         kinds = kinds_of(parts := [*chain.from_iterable(members)])
         if kinds <= PLAIN or (kinds <= _OWN_UNLESS_NAN and all(map(eq, parts, parts))):
             return key
@@ -247,7 +258,7 @@ def _form_of_range(key: range) -> Any:
 
 
 def _form_of_singleton(key: Any) -> Any:
-    """Return a stand-in for an object that each process has once, such as a ``ZoneInfo``."""
+    """Return a stand-in for an object that is unique within each process, such as a ZoneInfo."""
     if (token := get_token(key)) is not None:
         return KeyStandIn(token, hash(token))
     try:
@@ -273,7 +284,8 @@ def _form_of_singleton(key: Any) -> Any:
 
 
 def _dataclass_rule(kind: type) -> _Rule:
-    import dataclasses  # late: few jobs have such keys
+    # Imported lazily, because few jobs have dataclass keys.
+    import dataclasses
 
     fields: tuple[dataclasses.Field[Any], ...] = dataclasses.fields(kind)
     compared = [field.name for field in fields if field.compare]
@@ -287,7 +299,8 @@ def _dataclass_rule(kind: type) -> _Rule:
             generated = hash(values) == hash(key)
         except TypeError:
             generated = False
-        if not generated:  # a hash of its own, which only the reduce side can check
+        # If the class defines a custom hash, only the reduce side can check that it is consistent.
+        if not generated:
             return _form_of_other(key)
         forms = _form_of_tuple(values)
         return key if forms is values else KeyStandIn((kind, forms), hash(forms))

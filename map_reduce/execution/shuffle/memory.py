@@ -1,20 +1,20 @@
-"""Decides when a task spills to disk, by the memory of its process.
+"""Decides when a task spills to disk, based on the memory usage of its process.
 
-Measuring Python objects one by one would be too slow: a list of a million numbers can be 8 MB or
-40. But the kernel knows the memory of the whole process, and asking for that is
-quick. So code that fills memory reads it regularly. Mapped files, such as the large arrays of the
-functions, are shared and do not count.
+Measuring Python objects individually would be too slow, and their number says little: a list of a
+million numbers can take 8 MB or 40 MB. The kernel tracks the usage of the whole process and can be
+queried cheaply, so code that accumulates data polls it regularly. Memory-mapped files, such as
+large arrays that the functions use, are shared and do not count.
 
-Freed memory does not all go back to the system: gaps between remaining objects are only reused for
-new ones, and user code can hold much memory itself. A process that is over its limit even after it
-has written everything to disk must not write again after every other record. So after each write,
-the limit is at least one step (``STEP_SHARE``) above the memory in use then.
+Not all freed memory returns to the operating system, because the gaps between live objects can only
+be reused for new objects. User code can also hold a lot of memory itself. A process that is still
+over its limit after spilling everything must not spill again every few records. After each spill,
+the limit is therefore at least one step (``STEP_SHARE``) above the current usage.
 
-The limit is a share of the machine, but other programs can need more than their share: several
-nodes, a browser. So if little memory is left on the machine, a process that has grown by a step
-writes to disk too.
+The limit is a fraction of the machine's memory, but other programs, such as more nodes or a
+browser, can use up the rest. If the machine is low on memory, a process also spills as soon as it
+has grown by one step.
 
-Work that gains nothing from more memory asks for a lower limit (``limit_growth``).
+Work that does not benefit from more memory requests a lower limit (``limit_growth``).
 """
 
 from __future__ import annotations
@@ -33,61 +33,73 @@ from map_reduce.system.machine import (
 from map_reduce.util.native import bytes_of_tables
 
 STEP_SHARE = 8
-"""The least growth between two writes to disk, as a part of the limit, up to ``STEP_BYTES_MAX``."""
+"""Ratio of the memory limit to the step, which is the minimum growth between two spills.
+
+The step is capped at ``STEP_BYTES_MAX``.
+"""
 
 STEP_BYTES_MAX = 256 << 20
 
 SHARE_OF_BOUND = 0.5
-"""Spilling begins at this share of a worker process's memory limit. The rest is for the writing
-itself, for a dict that grows, and for user code."""
+"""Fraction of a worker's memory limit at which spilling starts.
+
+The rest is headroom for the spill itself, for resizing a dict, and for user code.
+"""
 
 SHARE_OF_MACHINE = 0.5
-"""The share of the machine's memory that all slots together can use before they spill."""
+"""Fraction of the machine's memory that all slots together can use before they spill."""
 
 GROWTH_IN_MEMORY = 32
-"""Small keys and values need this many times more room in memory than pickled."""
+"""Ratio of in-memory size to pickled size for small keys and values."""
 
 CHECKS_PER_MACHINE_CHECK = 16
-"""After this many checks of the process, the free memory of the machine is checked too."""
+"""Number of checks of the process's memory per check of the machine's free memory."""
 
 BYTES_PER_OBJECT = 96
-"""A guess at the size of an object, if the process cannot be measured."""
+"""Estimated size of an object, for platforms where the process's memory cannot be measured."""
 
 
 class SpillGauge(Protocol):
-    """Decides when data in memory must be written to disk."""
+    """Decides when in-memory data must be spilled to disk."""
 
     bound_bytes: int
-    """How much memory the process can use before it spills."""
+    """Number of bytes that the process can use before it spills."""
 
     def limit_growth(self, growth_bytes_max: int) -> None:
-        """Lower the limit to this much more than the process needs by itself, with its modules.
-        Call it before the first check."""
+        """Cap the limit at ``growth_bytes_max`` above the process's baseline memory usage.
+
+        The baseline includes the imported modules. Call this before the first check.
+        """
 
     def is_over(self) -> bool:
-        """Whether it is time to write. Reads the process's memory, which takes up to 0.1 ms."""
+        """Return whether it is time to spill. This measures the process, in up to 0.1 ms."""
 
     def is_over_after(self, pickled_bytes: int) -> bool:
-        """Like :meth:`is_over`, after storing ``pickled_bytes`` more. Measures only if needed."""
+        """Record that ``pickled_bytes`` more were buffered, and return whether it is time to spill.
+
+        Unlike :meth:`is_over`, this measures the process only if enough data has accumulated.
+        """
 
     def has_room_again(self) -> bool:
-        """Whether there is room again after some data was freed."""
+        """Return whether usage is well below the limit again. Call this after freeing data."""
 
     def note_spilled(self) -> None:
-        """Note that everything possible was written to disk and freed."""
+        """Record that all spillable data was written to disk and freed."""
 
     def growth(self) -> float:
-        """How much the process grew from the measurement at the last such call to the latest one,
-        as a share of the limit."""
+        """Return the growth in memory usage since the previous call, as a fraction of the limit.
+
+        This uses the latest measurement, and does not take a new one.
+        """
 
 
 class MemoryGauge:
-    """The gauge of this process.
+    """The :class:`SpillGauge` that measures the current process.
 
     Args:
-        bound_bytes: how much memory it can use before it spills.
-        measure: returns the bytes in use now.
-        is_short: returns whether little memory is left on the machine.
+        bound_bytes: the number of bytes that the process can use before it spills.
+        measure: returns the current memory usage in bytes.
+        is_short: returns whether the machine is low on memory.
     """
 
     def __init__(
@@ -150,10 +162,10 @@ class MemoryGauge:
 
 
 class BatchSizer:
-    """Chooses how much to do between two checks of memory: more if it hardly grows.
+    """Adapts the batch size between memory checks: the slower memory grows, the larger the batch.
 
     Args:
-        first, most: how much to do until the first check, and at most between two checks.
+        first, most: the initial and the maximum batch size.
     """
 
     def __init__(self, gauge: SpillGauge, first: int, most: int) -> None:
@@ -163,8 +175,10 @@ class BatchSizer:
         self._done = 0
 
     def advance(self, done: int) -> bool:
-        """Note the work done, and return whether memory is over its limit. Measures only if it is
-        time, and adapts ``size`` to the growth."""
+        """Record ``done`` units of work, and return whether memory is over its limit.
+
+        Memory is measured only after a full batch. ``size`` is then adapted to the observed growth.
+        """
         self._done += done
         if self._done < self.size:
             return False
@@ -179,11 +193,11 @@ class BatchSizer:
 
 
 def spill_threshold(memory_mb_max: int, slots: int) -> int:
-    """How many bytes of memory an attempt can use before it spills.
+    """Return the number of bytes of memory that an attempt can use before it spills.
 
     Args:
-        memory_mb_max: the worker process's limit in MiB; 0: no limit.
-        slots: how many worker processes share the machine, or the node's part of it.
+        memory_mb_max: the worker's memory limit in MiB, or 0 for no limit.
+        slots: the number of workers that share the machine, or the node's part of it.
     """
     share = int(memory_of_machine() * SHARE_OF_MACHINE / max(1, slots))
     return min(share, int((memory_mb_max << 20) * SHARE_OF_BOUND)) if memory_mb_max else share
@@ -191,13 +205,13 @@ def spill_threshold(memory_mb_max: int, slots: int) -> int:
 
 @functools.cache
 def memory_of_machine() -> int:
-    """The machine's memory in bytes, or the part that this process can use."""
+    """Return the machine's memory in bytes, or the part of it that this process can use."""
     return memory_bytes()
 
 
 @functools.cache
 def choose_memory_probe() -> Callable[[], int]:
-    """A function that returns how many bytes of memory this process uses."""
+    """Return a function that measures this process's memory usage in bytes."""
     return find_memory_probe() or (
         lambda: sys.getallocatedblocks() * BYTES_PER_OBJECT + bytes_of_tables()
     )
@@ -205,7 +219,10 @@ def choose_memory_probe() -> Callable[[], int]:
 
 @functools.cache
 def _measure_once(measure: Callable[[], int]) -> int:
-    """The memory in use at the first call. Later it would include the gaps that tasks have left,
-    and a limit that follows from it would rise with each task."""
+    """Return the process's baseline memory usage, which is measured only on the first call.
+
+    Later measurements would include the heap fragmentation from earlier tasks, so a limit derived
+    from them would rise with each task.
+    """
     trim_heap()
     return measure()

@@ -1,22 +1,23 @@
-"""Holds pairs in two lists, and sorts them without grouping them first.
+"""Buffers pairs in two parallel lists, and sorts them without grouping them first.
 
-A job that sorts has mostly different keys. Grouping them first, with a list and a dict entry for
-each, would be most of the work. Sorting alone is enough, because equal keys become neighbours::
+In a job that sorts, most keys are distinct. Grouping them first would create a list and a dict
+entry per key, which would dominate the cost. Sorting alone is enough, because it makes equal keys
+adjacent::
 
     keys     "b"  "a"  "c"  "a"            "a"  "a"  "b"  "c"
     values    1    2    3    4     sort     2    4    1    3
                                             └── one ──┘
 
-This requires that the order treats exactly those keys as equal that a dict treats as equal. So it
-is done only for keys of a few types (:func:`are_totally_ordered`): keys that are their own form,
-have the same hash in every process, and are ordered by their own ``<`` (``util/ordering.py``). The
-sort is stable. So a key's values stay in the order in which they came, and of equal keys (``1``,
-``True``, ``1.0``) the first is kept, as in ``keys.py``. Tests compare both ways.
+This only works if the sort order and a dict agree on which keys are equal, so it is limited to a
+few key types (:func:`are_totally_ordered`). The keys must be their own canonical form, have the
+same hash in every process, and be ordered by their own ``<`` (``util/ordering.py``). The sort is
+stable, so a key's values stay in input order, and the first of several equal keys (``1``, ``True``,
+``1.0``) represents the group, as in ``keys.py``. Tests compare this path with grouping.
 
-The positions are sorted by the keys, and then keys and values are picked in this order. That is
-faster than sorting pairs, and creates no objects for the garbage collector. But positions need 52
-bytes a pair, and the pairs themselves 24. So if there are many pairs, keys and values are sorted
-separately, both by the keys.
+We sort the indices by key, and then permute the keys and values. This is faster than sorting
+tuples, and creates no objects for the garbage collector to track. However, the indices need 52
+bytes per pair, while the pairs themselves need only 24. For many pairs, we therefore sort the two
+lists separately, both by key.
 """
 
 from __future__ import annotations
@@ -35,20 +36,20 @@ _SCALARS = PLAIN | {float}
 _KINDS = _SCALARS | {tuple}
 
 PICKED_MAX = 1 << 18
-"""With more pairs, the positions would need too much memory."""
+"""Maximum number of pairs to sort by index. Beyond it, the indices need too much memory."""
 
 SAMPLE = 1 << 12
 
 KEYS_SHARE_MIN = 0.5
-"""If the share of different keys is smaller, a dict groups the pairs faster."""
+"""Minimum fraction of distinct keys for sorting to be faster than grouping in a dict."""
 
 
 class UnorderedKeys(Exception):
-    """Keys cannot be compared, at least not directly."""
+    """Raised if keys cannot be compared directly with ``<``."""
 
 
 class Pairs:
-    """Pairs in two lists: ``values[i]`` belongs to ``keys[i]``."""
+    """Key-value pairs in two parallel lists: ``values[i]`` belongs to ``keys[i]``."""
 
     __slots__ = ("keys", "values")
 
@@ -60,23 +61,23 @@ class Pairs:
         return len(self.keys)
 
     def add(self, keys: list[Any], values: list[Any]) -> bool:
-        """Add pairs. Returns False if pairs with these keys must not be sorted."""
+        """Append pairs, and return whether their keys can be grouped by sorting."""
         self.keys += keys
         self.values += values
         return are_totally_ordered(keys)
 
     def take(self, segment: Segment) -> bool:
-        """Add a segment's pairs. Returns the same as :meth:`add`."""
+        """Append a segment's pairs, and return whether their keys can be grouped by sorting."""
         keys, counts, values = segment.lists
         if counts is not None:
             keys = list(chain.from_iterable(map(repeat, keys, counts)))
         return self.add(keys, values)
 
     def sort(self) -> None:
-        """Sort by keys. Pairs with equal keys stay in the order in which they came.
+        """Sort the pairs by key. The sort is stable.
 
         Raises:
-            UnorderedKeys: some keys cannot be compared. Nothing is changed.
+            UnorderedKeys: some keys cannot be compared. The pairs are left unchanged.
         """
         keys = self.keys
         try:
@@ -90,7 +91,8 @@ class Pairs:
             order = sorted(range(len(keys)), key=keys.__getitem__)
         except TypeError as error:
             raise UnorderedKeys from error
-        if len(order) > 1:  # for one position, itemgetter would return the item itself
+        # With a single index, itemgetter would return the item itself instead of a tuple.
+        if len(order) > 1:
             pick = itemgetter(*order)
             self.keys, self.values = list(pick(keys)), list(pick(self.values))
 
@@ -100,10 +102,11 @@ class Pairs:
 
 
 def are_totally_ordered(keys: list[Any]) -> bool:
-    """Whether these keys are their own form, and any that are neither smaller nor larger are equal.
+    """Return whether the keys are canonical and totally ordered, so that sorting can group them.
 
-    Keys for which this is True can still fail to compare, which the sort finds out. It can be False
-    for keys that would be fine.
+    In a total order, two keys are equal if neither is smaller than the other. Keys that pass this
+    check can still fail to compare, which the sort detects. The check can also reject keys that
+    would work.
     """
     kinds = kinds_of(keys)
     if len(kinds) <= 1 and kinds <= PLAIN:
@@ -112,10 +115,10 @@ def are_totally_ordered(keys: list[Any]) -> bool:
 
 
 def are_mostly_different(keys: Indexed) -> bool:
-    """Estimate from a sample whether most keys are different, so that a dict does not help.
+    """Estimate from a sample whether most keys are distinct, in which case a dict does not help.
 
-    In a sample, that share of the repeated keys meets an equal one. Its distances vary, or else it
-    could miss keys that come in turn.
+    The chance that a repeated key meets its duplicate in the sample equals the sampling fraction.
+    The sample's stride is jittered, because a fixed stride could miss keys that repeat cyclically.
     """
     step = max(1, len(keys) // SAMPLE)
     sample = [keys[at + hash((at,)) % step] for at in range(0, len(keys) - step + 1, step)]
@@ -124,7 +127,7 @@ def are_mostly_different(keys: Indexed) -> bool:
 
 
 def count_sorted_keys(keys: list[Any]) -> tuple[list[Any], list[int]]:
-    """The different keys among sorted ``keys``, and how often each occurs."""
+    """Return the distinct keys of a sorted list, and the number of occurrences of each."""
     if not any(map(eq, keys, islice(keys, 1, None))):
         return keys, [1] * len(keys)
     firsts = [0, *compress(count(1), map(ne, keys, islice(keys, 1, None)))]

@@ -1,8 +1,8 @@
 """Divides a task's groups or pairs into partitions, and encodes these as segments.
 
-A partition's groups are one segment, or several if they are many: a reader holds one at a time, so
-a segment has at most ``VALUES_MAX`` values and about ``PIECE_BYTES`` bytes. A key's values can be
-cut, and then the key is in both segments.
+A large partition is split into several segments, because a reader holds one whole segment in memory
+at a time. A segment has at most ``VALUES_MAX`` values and about ``PIECE_BYTES`` bytes. A key's
+values can span segments, in which case each of these segments contains the key.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from map_reduce.execution.shuffle.serialization import (
 from map_reduce.util.native import compiled
 
 VALUES_MAX = 1 << 16
-"""Values in a segment. Small ones need a hundred times as much room in memory as in the file."""
+"""Maximum number of values per segment. Small values are 100 times larger in memory than on disk.
+"""
 
 
 def encode_groups(
@@ -39,23 +40,23 @@ def encode_groups(
     level: int = 0,
     ranges: RangePartitioner | None = None,
 ) -> Iterator[tuple[int, bytes, int]]:
-    """Yield (partition, segment, number of values) for partitions 0 … ``partitions`` - 1 in turn.
+    """Encode groups, and yield (partition, segment, number of values) in partition order.
 
     Args:
-        groups: for each key its list of values, or its only value if not ``listed``.
-        plain: whether each key is its own form (see ``keys.py``).
-        level: how often the keys were already divided by their hashes.
-        ranges: the ranges that decide a key's partition; None: its hash decides.
+        groups: maps each key to its list of values, or to its only value if ``listed`` is false.
+        plain: whether every key is its own canonical form (see ``keys.py``).
+        level: how many times the keys have already been partitioned by hash.
+        ranges: the range partitioner, or None to partition by hash.
 
     Raises:
-        UserCodeFailure: a key or a value does not pickle, or two keys have no order.
+        UserCodeFailure: a key or value cannot be pickled, or two keys cannot be compared.
     """
     keys: list[list[Any]]
     payloads: list[list[Any]]
     all_payloads: Iterable[Any] = groups.values()
     if listed and sum(map(len, groups.values())) == len(groups):
-        # One value each: take them out in the order in which their lists were made, which is their
-        # order in memory. Taking them by partition would be slower.
+        # Every key has exactly one value. Unwrap the lists in creation order, which is also their
+        # order in memory. Unwrapping them partition by partition would be slower.
         all_payloads = chain.from_iterable(groups.values())
         listed = False
         if ranges is not None:
@@ -89,7 +90,7 @@ def _distribute(
     keys_by_partition: list[list[Any]],
     payloads_by_partition: list[list[Any]],
 ) -> None:
-    """Divide keys and values by partition. The arguments are those of :func:`encode_groups`."""
+    """Append each key and payload to its partition's list. See :func:`encode_groups`."""
     if compiled is not None and plain:
         done = compiled.deal_out(
             keys, payloads, PRIMES[level], keys_by_partition, payloads_by_partition
@@ -109,7 +110,7 @@ def _distribute(
 
 
 def encode_unsorted_pairs(pairs: Pairs, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-    """Like :func:`encode_groups`, for ungrouped pairs: a key is written once for each value."""
+    """Encode ungrouped pairs like :func:`encode_groups`, repeating a key for each of its values."""
     keys: list[list[Any]] = [[] for _ in range(partitions)]
     values: list[list[Any]] = [[] for _ in range(partitions)]
     _distribute(pairs.keys, pairs.values, True, 0, keys, values)
@@ -120,7 +121,7 @@ def encode_unsorted_pairs(pairs: Pairs, partitions: int) -> Iterator[tuple[int, 
 
 
 def encode_sorted_pairs(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
-    """Like :func:`encode_groups`, for sorted pairs, which their reader sorts again and groups."""
+    """Encode sorted pairs like :func:`encode_groups`. The reader sorts again and groups them."""
     cuts = ranges.cuts(pairs.keys)
     for partition, (first, last) in enumerate(pairwise(cuts)):
         pieces = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])
@@ -130,18 +131,18 @@ def encode_sorted_pairs(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tupl
 def encode_sorted_chunks(
     partition: int, chunks: Iterable[tuple[list[Any], list[Any]]]
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield segments of sorted keys and values, each with the partition."""
+    """Encode chunks of sorted keys and values, and yield (partition, segment) tuples."""
     for keys, values in chunks:
         for subset, _, subset_values in _cut_pairs(keys, values):
             yield partition, _encode_piece(partition, *count_sorted_keys(subset), subset_values)
 
 
 _Piece = tuple[list[Any], list[int], list[Any]]
-"""Keys, the number of values of each, and all these values."""
+"""The contents of one segment: the keys, the number of values per key, and the flat values."""
 
 
 def _cut_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
-    """Pieces of pairs: each key has one value."""
+    """Split pairs into segment-sized chunks, in which each key has one value."""
     first = 0
     while first < len(keys):
         values_max = min(
@@ -180,7 +181,7 @@ def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
 
 
 def cut_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> Iterator[_Piece]:
-    """Pieces of groups whose values are already in one list."""
+    """Split groups whose values are already in one flat list into segment-sized chunks."""
     values_max = count_that_fits(values, 0, VALUES_MAX)
     keys_max = count_that_fits(keys, 0, len(keys))
     if keys_max < len(keys):
@@ -205,13 +206,14 @@ def _concatenate(lists: list[list[Any]]) -> list[Any]:
 def _cut_by_values(
     keys: list[Any], counts: list[int], values: list[Any], values_max: int
 ) -> Iterator[_Piece]:
-    """Pieces with at most ``values_max`` values each."""
+    """Split groups into chunks of at most ``values_max`` values. A key can span several chunks."""
     ends = list(accumulate(counts))
     first = 0
     start = 0
     while start < len(values):
         end = min(len(values), start + values_max)
-        last = bisect_left(ends, end)  # the key of the last value
+        # Find the key that owns the chunk's last value.
+        last = bisect_left(ends, end)
         subset = counts[first : last + 1]
         subset[0] = ends[first] - start
         subset[-1] -= ends[last] - end
@@ -225,7 +227,8 @@ def _encode_piece(partition: int, keys: list[Any], counts: list[int], values: li
         return encode_segment(partition, keys, counts, values)
     except MemoryError:
         raise
-    except Exception as error:  # a user's __reduce__ can raise anything
+    # A user's __reduce__ can raise any exception.
+    except Exception as error:
         raise _explain_unpicklable(keys, counts, values, error) from error
 
 

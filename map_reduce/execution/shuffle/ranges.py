@@ -1,4 +1,4 @@
-"""Divides the keys of a job that sorts into ranges."""
+"""Partitions keys by range, for jobs that sort."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from map_reduce.util.ordering import (
 
 
 class Indexed(Protocol):
-    """Something with a length and an index."""
+    """A minimal sequence, which supports only ``len`` and indexing."""
 
     def __getitem__(self, index: int, /) -> Any: ...
 
@@ -32,10 +32,10 @@ class Indexed(Protocol):
 
 
 class RangePartitioner:
-    """Chooses partitions by ranges of keys.
+    """Assigns keys to partitions by key range.
 
     Args:
-        bounds: sorted keys; a key belongs to the partition after the last bound that is not larger.
+        bounds: the sorted boundary keys. Each is the inclusive lower bound of the next partition.
     """
 
     def __init__(self, bounds: list[Any]) -> None:
@@ -43,33 +43,38 @@ class RangePartitioner:
 
     @classmethod
     def loaded(cls, pickled: bytes) -> RangePartitioner:
-        """Load the result of :func:`sample_bounds`; b"" means no bounds.
+        """Create a partitioner from the bounds that :func:`sample_bounds` pickled.
+
+        Empty bytes mean that there are no bounds.
 
         Raises:
-            FunctionError: a key does not unpickle in this process.
+            FunctionError: a key cannot be unpickled in this process.
         """
         return cls(load(pickled, "keys of the job")[0] if pickled else [])
 
     @classmethod
     def cut(cls, ordered: list[Any], ranges: int) -> RangePartitioner:
-        """``ranges`` ranges of about equally many of these sorted keys, some perhaps repeated."""
+        """Create a partitioner that splits sorted keys into ``ranges`` ranges of similar size.
+
+        The keys can contain duplicates.
+        """
         firsts = [len(ordered) * cut // ranges for cut in range(1, ranges)] if ordered else []
         return cls([ordered[first] for first in firsts])
 
     def partition_keys(self, keys: Iterable[Any]) -> list[list[Any]]:
-        """Sort keys and divide them by partition.
+        """Sort the keys, and return a list of keys for each partition.
 
         Raises:
-            UserCodeFailure: two keys have no order.
+            UserCodeFailure: two keys cannot be compared.
         """
         ordered = sorted_keys(keys)
         return [ordered[first:last] for first, last in pairwise(self.cuts(ordered))]
 
     def cuts(self, ordered: list[Any]) -> list[int]:
-        """The positions in sorted keys where each partition begins, and where the last one ends.
+        """Return the start index of each partition in the sorted keys, followed by the end index.
 
         Raises:
-            UserCodeFailure: a key and a bound have no order.
+            UserCodeFailure: a key cannot be compared with a bound.
         """
 
         def ends(ranked: Key | None) -> list[int]:
@@ -85,8 +90,10 @@ class RangePartitioner:
             raise UnsortableKeys(error) from error
 
     def cuts_of_one_type(self, ordered: Indexed) -> list[int] | None:
-        """Like :meth:`cuts`, for keys that are all str or all ints. Returns None if a bound has
-        another type."""
+        """Return the same indices as :meth:`cuts`, for keys that are all str or all int.
+
+        Return None if a bound has a different type.
+        """
         kind = type(ordered[0])
         if any(type(bound) is not kind for bound in self._bounds):
             return None
@@ -97,11 +104,11 @@ class RangePartitioner:
 
 
 def sorted_keys(keys: Iterable[Any]) -> list[Any]:
-    """Sort keys.
+    """Return the keys in sorted order.
 
     Raises:
-        UserCodeFailure: two of them have no order.
-        Exception: whatever a class's own ``<`` raises.
+        UserCodeFailure: two keys cannot be compared.
+        Exception: any exception that a key's own ``<`` raises.
     """
     try:
         return in_order(keys)
@@ -110,7 +117,7 @@ def sorted_keys(keys: Iterable[Any]) -> list[Any]:
 
 
 class UnsortableKeys(UserCodeFailure):
-    """Two keys have no order."""
+    """The failure of a sort because two keys cannot be compared."""
 
     def __init__(self, error: IncomparableError, origins_text: str = "") -> None:
         self.error = error
@@ -134,8 +141,11 @@ class UnsortableKeys(UserCodeFailure):
 
 
 def compare_with_itself(key: Any) -> None:
-    """Raise what the key's own ``<`` raises even for itself. If the key has no order, raise
-    nothing: that is the job's fault, not the record's."""
+    """Compare a key with itself, to surface any exception from its ``<`` early.
+
+    A key that does not support ordering raises nothing here, because that is an error of the whole
+    job and not of one record.
+    """
     if type(key) not in PLAIN:
         with suppress(IncomparableError):
             less(key, key)

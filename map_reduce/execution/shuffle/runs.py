@@ -1,9 +1,9 @@
 """Stores spilled segments in a file, and reads them back by partition.
 
-A *run* is everything in memory at one time, written as segments (``segments.py``) by partition,
-one run after another into one file. A partition is then read run by run. So a key's values come
-in their original order, and its first spelling first. Keys are divided by their hash alone and
-need no order::
+A *run* is the output of one spill: the buffered data, as segments (``segments.py``) in partition
+order. All runs are appended to one file, and a partition is read run by run. This preserves the
+order of a key's values, and which of several equal keys came first. Keys are partitioned by hash
+alone, so they need not be sortable::
 
     file   │ run 0:  p0 p1 p1 p2 │ run 1:  p0 p2 p2 │ …       partition 2: ─ p2 ─ p2 ─ p2
 """
@@ -25,15 +25,15 @@ from map_reduce.system.files import delete_file, read_at
 
 
 class RunFile:
-    """A file of runs.
+    """A spill file, which holds a sequence of runs and an index of their segments.
 
     Args:
-        path: the file, created with the first run.
-        partitions: how many partitions there are.
+        path: the path of the file, which is created when the first run is written.
+        partitions: the number of partitions.
 
     Attributes:
-        runs: how many runs were written.
-        bytes: the size of all runs.
+        runs: the number of runs written so far.
+        bytes: the total size of the runs.
     """
 
     def __init__(self, path: Path, partitions: int) -> None:
@@ -45,7 +45,7 @@ class RunFile:
         self._places: list[list[tuple[int, int]]] = [[] for _ in range(partitions)]
 
     def add(self, segments: Iterator[tuple[int, bytes]]) -> None:
-        """Write a run: segments, each after its partition. Raises OSError."""
+        """Append a run, given as (partition, segment) tuples. Raises OSError."""
         if self._file is None:
             self._file = open(self._path, "w+b")  # noqa: SIM115  closed by close()
         for partition, data in segments:
@@ -56,20 +56,20 @@ class RunFile:
         self.runs += 1
 
     def segments(self, partition: int) -> Iterator[bytes]:
-        """Yield the segments of a partition, run by run, each with its header. Raises OSError."""
+        """Yield a partition's encoded segments, including headers, in run order. Raises OSError."""
         for offset, length in self._places[partition]:
             assert self._file is not None
             yield read_at(self._file.fileno(), length, offset)
 
     def decoded(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
-        """Yield the decoded segments of a partition, each with a name for messages."""
+        """Yield a partition's decoded segments, each with a source name for error messages."""
         return map(decode_own_segment, self.segments(partition))
 
     def bytes_of(self, partition: int) -> int:
         return sum(length for _, length in self._places[partition])
 
     def close(self) -> None:
-        """Delete the file with all runs."""
+        """Close and delete the file, discarding all runs."""
         if self._file is not None:
             self._file.close()
             self._file = None

@@ -1,24 +1,24 @@
-"""Defines the segment, the format in which map outputs reach reduce tasks.
+"""Defines the segment, the format in which map outputs are sent to reduce tasks.
 
-A map task's output has its partitions one after another, each as a segment; empty partitions have
-none. A reduce task gets the segments of neighbouring partitions in one piece.
+A map task's output consists of one or more segments per non-empty partition, in partition order. A
+reduce task fetches the segments of adjacent partitions as one contiguous range.
 
     ┌ header ─────────────────────────────────────────────┐┌ body ──────────────────────────┐
     │ "MRs1"  partition  keys  values  hashes  bytes  crc ││ pickled (keys, counts, values) │
     └─────────────────────────────────────────────────────┘└────────────────────────────────┘
 
-``values`` holds the values of all keys one after another, and ``counts`` the number for each key
-(None: one each, as after a combiner). Two flat lists pickle several times faster than a list for
-each key. A key can occur several times, each time with later values
-(``partitions.encode_unsorted_pairs``).
+``values`` holds the values of all keys consecutively, and ``counts`` holds the number of values per
+key. ``counts`` is None if every key has one value, as it does after a combiner. Two flat lists
+pickle several times faster than one list per key. A key can occur more than once, with its values
+in order (``partitions.encode_unsorted_pairs``).
 
-``hashes`` is the fingerprint (``keys.py``), modulo 2**64, of the keys in the process that wrote
-them. If a reader computes another one, the keys' hashes differ between processes, and equal keys
-may be in different partitions.
+``hashes`` is the fingerprint of the keys (``keys.py``) in the writing process, modulo 2**64. If a
+reader computes a different fingerprint, the keys' hashes differ between processes, so equal keys
+might be in different partitions.
 
-A compressed segment begins with "MRz1". Its body is two lengths and the compressed pickle. If the
-values only repeat the keys, as for ``distinct()``, they are left out: a compressor does not look
-back that far.
+A compressed segment starts with "MRz1". Its body consists of two lengths and the compressed pickle.
+If the values are identical to the keys, as they are for ``distinct()``, they are omitted, because
+the repetition is too far apart for the compressor's window.
 """
 
 from __future__ import annotations
@@ -33,25 +33,28 @@ from map_reduce.execution.shuffle.serialization import dump_lists, load_lists
 from map_reduce.util.compression import compress, decompress, import_zlib
 
 MAGIC, SUMS_MAGIC = b"MRs1", b"MRs+"
-"""The first bytes of a segment; see :func:`mark_as_sums`."""
+"""The magic numbers of a normal segment, and of one marked by :func:`mark_as_sums`."""
 
 _MAGICS = (MAGIC, SUMS_MAGIC, b"MRz1", b"MRz+")
-_LENGTHS = struct.Struct("<QQ")  # of the pickle as it was compressed, and of the values left out
+# The prefix of a compressed body: the pickle's length before compression, and the length of the
+# omitted values.
+_LENGTHS = struct.Struct("<QQ")
 
 _KEYS_START = 11
 _END_BYTES = 2
-"""A pickle of the compiled part has so many bytes before its first list, and after its last."""
+"""Lengths of the prefix and suffix around the lists in a pickle written by the C extension."""
 
 HEADER = struct.Struct("<4sIQQQQI")
-_COVERED = struct.Struct("<IQQQQ")  # what the checksum covers besides the body
+# The header fields that the checksum covers, in addition to the body.
+_COVERED = struct.Struct("<IQQQQ")
 FINGERPRINT_MODULUS = 1 << 64
 
 LONG_BYTES = 1 << 16
-"""Longer bodies get their checksum from ``isal``, which computes the same ten times faster."""
+"""Body size from which the CRC is computed with ``isal``, which is ten times faster than zlib."""
 
 
 class SegmentHeader(NamedTuple):
-    """The header of a segment. ``added``: whether its ints were added up without a combiner."""
+    """A segment's header. ``added`` is true if its ints were pre-summed without a combiner."""
 
     partition: int
     keys: int
@@ -67,10 +70,12 @@ _Lists = tuple[list[Any], "list[int] | None", list[Any]]
 
 
 class Segment:
-    """Keys with their values: ``counts[i]`` of ``values`` belong to ``keys[i]``, or one if None.
+    """A decoded segment: keys with their values, which are unpickled on first use.
+
+    ``keys[i]`` owns the next ``counts[i]`` items of ``values``, or one item if ``counts`` is None.
 
     Attributes:
-        body: the pickled lists until their first use; then empty.
+        body: the pickled lists. It is empty once they have been unpickled.
     """
 
     __slots__ = ("_lists", "body")
@@ -81,7 +86,7 @@ class Segment:
 
     @classmethod
     def packed(cls, body: bytes | memoryview) -> Segment:
-        """Create a segment that is not unpickled yet."""
+        """Create a segment from a pickled body, which is unpickled on first use."""
         segment = cls([], None, [])
         segment._lists = None
         segment.body = body
@@ -89,7 +94,7 @@ class Segment:
 
     @property
     def lists(self) -> _Lists:
-        """Keys, counts and values. Raises FunctionError if one cannot be unpickled here."""
+        """The keys, counts and values. Raises FunctionError if they cannot be unpickled."""
         if self._lists is None:
             keys, counts, values = load_lists(self.body, "keys or values of the job")
             self._lists = (keys, counts or None, values)
@@ -110,31 +115,33 @@ class Segment:
 
 
 def encode_segment(partition: int, keys: list[Any], counts: list[int], values: list[Any]) -> bytes:
-    """Encode a partition with these keys. ``counts`` has the number of each key's values, and can
-    be empty if each has one.
+    """Encode a partition's keys and values as a segment.
+
+    ``counts`` holds the number of values per key. It can be empty if every key has one value.
 
     Raises:
-        Exception: whatever user classes raise on being pickled.
+        Exception: any exception from pickling a user's class.
     """
-    if len(values) == len(keys):  # and no key is without values
+    # Every key has at least one value, so equal lengths mean exactly one value per key.
+    if len(values) == len(keys):
         counts = []
     body = dump_lists(keys, counts, values, apart=1)
     return with_header(partition, len(keys), len(values), fingerprint_keys(keys), body)
 
 
 def with_header(partition: int, keys: int, values: int, fingerprint: int, body: bytes) -> bytes:
-    """Add the header to a body."""
+    """Return a complete segment, by prepending a header to ``body``."""
     fields = (partition, keys, values, fingerprint % FINGERPRINT_MODULUS, len(body))
     return HEADER.pack(MAGIC, *fields, _checksum(fields, body)) + body
 
 
 def mark_as_sums(segment: bytes) -> bytes:
-    """The segment, with a mark that its ints were added up without a combiner."""
+    """Return a copy of the segment that is marked as holding ints pre-summed without a combiner."""
     return b"".join((SUMS_MAGIC, memoryview(segment)[len(MAGIC) :]))
 
 
 def compress_segment(header: SegmentHeader, body: bytes) -> tuple[bytes, bytes]:
-    """Return the encoded header and the body of a segment, compressed if it shrinks."""
+    """Return a segment's encoded header and its body, which is compressed if that saves space."""
     list_bytes = (len(body) - _KEYS_START - _END_BYTES) // 2
     keys = memoryview(body)[_KEYS_START : _KEYS_START + list_bytes]
     is_repeated = body.endswith(keys, 0, -_END_BYTES)
@@ -147,10 +154,10 @@ def compress_segment(header: SegmentHeader, body: bytes) -> tuple[bytes, bytes]:
 
 
 def read_header(data: bytes, source: str) -> SegmentHeader:
-    """Read the header at the start of ``data``.
+    """Parse the segment header at the start of ``data``.
 
     Raises:
-        BlockCorruptError: there is no valid header.
+        BlockCorruptError: the data does not start with a valid header.
     """
     if len(data) < HEADER.size:
         raise BlockCorruptError(f"{source} ends within the header of a segment")
@@ -161,10 +168,10 @@ def read_header(data: bytes, source: str) -> SegmentHeader:
 
 
 def decode_segment(header: SegmentHeader, body: bytes | memoryview, source: str) -> Segment:
-    """Decode a segment.
+    """Verify a segment's checksum, and decompress its body if necessary.
 
     Raises:
-        BlockCorruptError: header and body do not match their checksum, or their stated size.
+        BlockCorruptError: the checksum or the stated size does not match the data.
     """
     if _checksum(header[:5], body) != header.crc:
         raise BlockCorruptError(

@@ -1,21 +1,21 @@
-"""Pickles lists of keys and values, with errors that say what to do.
+"""Pickles lists of keys and values, and turns pickling errors into actionable messages.
 
-Most data of jobs are lists of scalars, and of tuples, lists and dicts of them. Compiled code
-(``native/values.h``) pickles them several times faster, without the memo by which pickle
-recognises objects that it has already written. But if texts repeat, for example if map gives its
-whole line with every word, the memo keeps the output small.
+Most job data consists of scalars, and of tuples, lists and dicts of scalars. The C extension
+(``native/values.h``) pickles these several times faster, because it omits the memo that pickle uses
+to detect objects that it has already written. If strings repeat, however, the memo keeps the output
+small. This happens, for example, if map emits its whole line with every word.
 
-All other data goes through :mod:`map_reduce.pickling`, which includes classes that other
-processes could not import. Plain pickle would write ``__main__.Point``, but every process has
-another ``__main__``.
+All other data goes through :mod:`map_reduce.pickling`, which serializes classes by value if other
+processes could not import them. Plain pickle would write a reference such as ``__main__.Point``,
+but every process has a different ``__main__``.
 
-A generator cannot be pickled, and other iterators are of little use once they are pickled: they
-can be read only once. So the results of reduce, and anything in them or in the values of map, can
-be iterators or views such as ``counts.values()``, and arrive as lists. Endless iterators
-(``itertools.count``) stay as they are.
+Generators cannot be pickled, and other iterators are of little use after unpickling, because they
+can be consumed only once. We therefore serialize iterators, and views such as ``counts.values()``,
+as lists. This applies to the results of reduce, and to anything nested in them or in the values
+from map. Infinite iterators (``itertools.count``) are left unchanged.
 
-An iterator can be read only once, so only :func:`dumps` reads it, when it is written.
-:func:`dumps_unread` is for measuring values, or checking whether they pickle.
+Only :func:`dumps` consumes iterators, when the data is actually written. Use :func:`dumps_unread`
+to measure values, or to check whether they can be pickled.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
 _TEXTS = frozenset((str, bytes))
 
 PIECE_BYTES = 4 << 20
-"""The approximate limit of a pickle. A reader needs only a few times this much memory."""
+"""Approximate size limit of one pickle. A reader needs only a few times this much memory."""
 
 _SAMPLES = 16
 _CHECKED_MIN = 1 << 10
@@ -43,12 +43,14 @@ _CHECKED_SHARE = 8
 
 
 def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes:
-    """Pickle a tuple of lists. In each of the first ``apart`` lists, no object occurs twice.
+    """Pickle a tuple of lists, with the C extension if possible.
 
-    ``unread``: leave out the items of iterators, so that these can still be read.
+    Args:
+        apart: the number of leading lists that are known to contain no repeated objects.
+        unread: whether to omit the items of iterators, so that the iterators are not consumed.
 
     Raises:
-        Exception: whatever user classes raise on being pickled.
+        Exception: any exception from pickling a user's class.
     """
     if compiled is not None and not any(map(_needs_memo, lists[apart:])):
         data = compiled.dump_lists(lists)
@@ -58,9 +60,9 @@ def dump_lists(*lists: list[Any], apart: int = 0, unread: bool = False) -> bytes
 
 
 def count_that_fits(values: list[Any], first: int, most: int, bytes_max: int = PIECE_BYTES) -> int:
-    """How many ``values`` from ``first`` on fit into a pickle of about ``bytes_max``.
+    """Estimate how many values, starting at index ``first``, fit in a pickle of ``bytes_max``.
 
-    Estimated from a few of them; between 1 and ``most``.
+    The estimate is based on a small sample, and is between 1 and ``most``.
     """
     count = min(len(values) - first, most)
     if count <= 1:
@@ -77,7 +79,7 @@ def count_that_fits(values: list[Any], first: int, most: int, bytes_max: int = P
 
 
 def load_lists(data: bytes | memoryview, description: str) -> Any:
-    """Unpickle the result of :func:`dump_lists`. Raises as :func:`load`."""
+    """Unpickle the result of :func:`dump_lists`. Raises the same errors as :func:`load`."""
     plain = None if compiled is None else compiled.load_lists(data)
     return plain or load(data, description)
 
@@ -88,11 +90,14 @@ def load(
     kind: type[MapReduceError] = FunctionError,
     buffers: Sequence[memoryview] | None = None,
 ) -> Any:
-    """Unpickle ``data``, or the next pickle in a file. ``description`` describes it in messages,
-    and ``buffers`` are those that it has left out.
+    """Unpickle ``data``, or the next pickle in it if it is a file.
+
+    Args:
+        description: names the data in error messages.
+        buffers: the pickle's out-of-band buffers.
 
     Raises:
-        kind: the data does not unpickle in this process.
+        kind: the data cannot be unpickled in this process.
     """
     try:
         if isinstance(data, bytes | memoryview):
@@ -111,7 +116,8 @@ def load(
         ) from error
     except (MemoryError, PreparationError):
         raise
-    except (Exception, SystemExit) as error:  # modules are imported here, and can do anything
+    # Unpickling imports modules, which can raise any exception or even exit.
+    except (Exception, SystemExit) as error:
         from map_reduce.pickling.shared_objects import MANAGER_OBJECT, is_from_manager
 
         if is_from_manager(error):
@@ -120,7 +126,7 @@ def load(
 
 
 def explain_unpicklable(value: Any, role: str, reason: str) -> str:
-    """Explain that a key or value from map cannot be sent, and what to return instead."""
+    """Return the error message for an unpicklable key or value from map, with a hint."""
     return (
         f"a {role} of type {type(value).__name__} cannot be sent to another process ({reason}); "
         "return plain data instead, such as text, a number or a tuple"
@@ -128,7 +134,7 @@ def explain_unpicklable(value: Any, role: str, reason: str) -> str:
 
 
 def pickling_error(value: Any) -> str:
-    """Why ``value`` cannot be pickled, or "" if it can."""
+    """Return the reason why ``value`` cannot be pickled, or "" if it can."""
     try:
         dumps_unread(value)
     except Exception as error:  # noqa: BLE001  user classes can raise anything
@@ -137,15 +143,15 @@ def pickling_error(value: Any) -> str:
 
 
 def _needs_memo(values: list[Any]) -> bool:
-    """Whether texts repeat among the values. The names of columns do so in every row."""
+    """Return whether strings repeat among the values, as the column names of dict rows do."""
     return len(values) > 1 and (type(values[0]) is dict or _repeats_texts(values))
 
 
 def _repeats_texts(values: list[Any]) -> bool:
-    """Whether the same text objects occur again and again, and would be written each time.
+    """Estimate whether the same string objects occur often enough to need pickle's memo.
 
-    Only a part of many values is checked. In a part, at least that share of the repeated objects
-    meets an equal one.
+    Only a prefix of a long list is checked. The threshold is scaled by the checked fraction,
+    because only about that fraction of the repeated objects has its duplicate within the prefix.
     """
     if not values or type(values[0]) not in _TEXTS:
         return False
@@ -155,19 +161,19 @@ def _repeats_texts(values: list[Any]) -> bool:
 
 
 def read_iterator(value: Any) -> Any:
-    """The value, or the list of its items if it is an iterator. Raises what the iterator raises."""
+    """Convert an iterator to a list, propagating its exceptions. Return other values as is."""
     return list(value) if is_pickled_as_list(type(value)) else value
 
 
 def dumps(value: Any) -> bytes:
-    """Pickle a value, with the items of its iterators. Raises what either raises."""
+    """Pickle a value, consuming its iterators. Exceptions from pickling or iterating propagate."""
     from map_reduce.pickling import pickler
 
     return pickler.dump_bytes(value, pickler.IteratorReadingPickler)
 
 
 def dumps_unread(value: Any) -> bytes:
-    """Pickle a value with nothing in place of its iterators, which are not read."""
+    """Pickle a value without consuming its iterators, whose items are omitted."""
     from map_reduce.pickling import pickler
 
     return pickler.dump_bytes(value, pickler.IteratorSkippingPickler)

@@ -1,7 +1,7 @@
 """Reads the segments of a reduce task's map outputs, by partition.
 
-Only the headers are read in advance. Files are opened, read and closed a segment at a time, so
-neither memory nor open files grow with the number of map tasks.
+Only the headers are read in advance. Segments are then read one at a time, with at most one file
+open, so neither the buffered data nor the number of open files grows with the number of map tasks.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ from map_reduce.messages.work import ReduceWork
 from map_reduce.system.files import open_descriptor, read_at
 
 UNUSABLE_SOURCES_MAX = 10_000
-"""More sources would not fit in a message. The next attempt finds the others."""
+"""Maximum number of unusable sources to report, to limit the message size. A retry finds the rest.
+"""
 
 _INTS = frozenset((int, bool))
 
 
 class UnusableSources(Exception):
-    """Sources, given by their numbers, are damaged, or have sums that cannot be used."""
+    """Raised if map outputs are corrupt or hold unusable sums. ``numbers`` are their indices."""
 
     def __init__(self, numbers: Sequence[int], error: MapReduceError) -> None:
         super().__init__(numbers, error)
@@ -47,17 +48,18 @@ class UnusableSources(Exception):
 class _SegmentLocation(NamedTuple):
     number: int
     header: SegmentHeader
-    body: int  # its offset in the file
+    # The file offset of the segment's body.
+    body: int
 
 
 class ShuffleReader:
-    """The segments in ``files``, which are in the order of splits.
+    """Reads the segments in a reduce task's input files, which are given in split order.
 
     Args:
-        names: the names of the files, for messages.
+        names: the names of the files, for error messages.
 
     Raises:
-        UnusableSources: a file does not consist of segments of ``partitions``, in order.
+        UnusableSources: a file is not an ordered sequence of segments of ``partitions``.
         OSError: a file cannot be read.
     """
 
@@ -99,15 +101,15 @@ class ShuffleReader:
 
     @property
     def filled(self) -> list[int]:
-        """The partitions that have segments, in order."""
+        """The numbers of the non-empty partitions, in order."""
         return [partition for partition, found in self._locations.items() if found]
 
     def segments(self, partition: int) -> Iterator[tuple[SegmentHeader, Segment, str]]:
-        """Yield the segments of one partition in the order of splits, with the name of each source.
+        """Yield a partition's segments in split order, each with its header and source name.
 
         Raises:
-            UnusableSources: a segment does not match its checksum, or the ints of other segments
-                were added up, and this one has other numbers.
+            UnusableSources: a segment does not match its checksum, or it contains values other than
+                ints while the ints of other segments were pre-summed.
             OSError: a file cannot be read.
         """
         added = [
@@ -121,8 +123,11 @@ class ShuffleReader:
                     segment = decode_segment(header, data, name)
                 except BlockCorruptError as error:
                     raise UnusableSources([number], error) from error
-                del data  # if it is compressed, the segment does not need it
-                if header.is_compressed:  # readers judge their memory by this size
+                # Free the raw bytes early. If they were compressed, the segment does not reference
+                # them.
+                del data
+                # Report the uncompressed size, because readers estimate their memory usage from it.
+                if header.is_compressed:
                     header = header._replace(body_bytes=len(segment.body))
                 if added and not header.added and not _INTS.issuperset(map(type, segment.values)):
                     raise self._unusable_sums(self._names[added[0]], name)
@@ -147,7 +152,7 @@ class _OpenFileCache:
         self._descriptor = -1
 
     def descriptor(self, path: Path) -> int:
-        """The descriptor of the file, until the next call. Raises OSError."""
+        """Return a descriptor for the file, which is valid until the next call. Raises OSError."""
         if path is not self._path and path != self._path:
             self.close()
             self._descriptor = open_descriptor(path, os.O_RDONLY)
@@ -161,5 +166,5 @@ class _OpenFileCache:
 
 
 def source_names(work: ReduceWork) -> list[str]:
-    """Names of the work's sources, for messages."""
+    """Return a name for each of a reduce task's sources, for use in error messages."""
     return [f"map output {source.name} of node {source.node}" for source in work.sources]

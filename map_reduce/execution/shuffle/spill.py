@@ -1,7 +1,7 @@
-"""Encodes the pairs that a map task holds as segments, and spills them to disk if it has to.
+"""Encodes a map task's buffered pairs as segments, and spills them to disk if necessary.
 
-A collector spills when memory is short (``memory.py``). Each spill is one run in a file
-(``runs.py``). At the end, the task's output is read from the runs, partition by partition.
+A collector spills when memory runs low (``memory.py``). Each spill appends one run to a file
+(``runs.py``). When the task finishes, its output is read from the runs, partition by partition.
 """
 
 from __future__ import annotations
@@ -21,14 +21,18 @@ from map_reduce.execution.shuffle.runs import RunFile
 from map_reduce.execution.shuffle.tables import GroupTable, PackedPairs, SumTable
 
 BufferedPairs = dict[Any, Any] | Pairs | PackedPairs | SumTable | GroupTable
-"""What a map task holds in memory: groups; pairs, sorted if partitions are ranges; pairs as bytes;
-or a table, if partitions depend on hashes."""
+"""The in-memory buffer of a map task.
+
+It is a dict of groups, lists of pairs (sorted if partitioning by range), serialized pairs, or a
+table of the C extension (only if partitioning by hash).
+"""
 
 
 class Spiller:
-    """Writes the pairs of a map task to disk, and returns all of them as segments at the end.
+    """Spills a map task's pairs to disk, and finally yields all of them as segments.
 
-    ``ranges``: the ranges that decide a key's partition; None: its hash decides.
+    Args:
+        ranges: the range partitioner, or None to partition by hash.
     """
 
     def __init__(
@@ -37,16 +41,17 @@ class Spiller:
         self._ranges = ranges
         self.gauge = gauge
         self.runs = runs
-        self.values = 0  # in all segments written so far
+        # The total number of values in the segments that have been encoded so far.
+        self.values = 0
 
     def sizer(self, first: int, most: int) -> BatchSizer:
         return BatchSizer(self.gauge, first, most)
 
     def spill(self, groups: BufferedPairs, *, plain: bool = True, listed: bool = True) -> None:
-        """Write the groups as a run, and empty them.
+        """Write the groups to disk as one run, and clear them.
 
         Raises:
-            UserCodeFailure: a key or a value does not pickle.
+            UserCodeFailure: a key or value cannot be pickled.
             OSError: the file cannot be written.
         """
         self.runs.add(self._encode(groups, plain, listed))
@@ -54,15 +59,17 @@ class Spiller:
         self.gauge.note_spilled()
 
     def forget(self) -> None:
-        """Delete everything on disk: the map starts again."""
+        """Discard all spilled data, so that the map task can start over."""
         self.runs.close()
         self.values = 0
 
     def segments(
         self, groups: BufferedPairs, *, plain: bool = True, listed: bool = True
     ) -> Iterator[tuple[int, bytes]]:
-        """Yield everything on disk and these groups, which are emptied, as segments by partition,
-        each after its partition. Raises as :meth:`spill`."""
+        """Yield (partition, segment) for the spilled data and ``groups``, in partition order.
+
+        This clears ``groups``, and raises the same errors as :meth:`spill`.
+        """
         runs = self.runs
         if runs.runs:
             self.spill(groups, plain=plain, listed=listed)

@@ -1,9 +1,11 @@
-"""Holds plain pairs in the tables of the compiled part.
+"""Wraps the C extension's containers for pairs of plain types.
 
-A table has the sum or the values of each key, for word counts and indexes. Packed pairs are the
-bytes of their pickles. ``native/table.h`` and ``native/pairs.h`` explain them. They accept only
-plain pairs. At the first other pair, the collector (``map/collectors/``) continues with a dict or
-with lists. They give normal segments and results, in the order in which the keys came.
+A table holds the sum or the values of each key, which suits word counts and indexes. Packed pairs
+are stored in their pickled form. See ``native/table.h`` and ``native/pairs.h`` for details.
+
+These containers accept only plain pairs. At the first pair of another type, the collector
+(``map/collectors/``) falls back to a dict or to lists. The containers produce ordinary segments and
+results, with the keys in insertion order.
 """
 
 from __future__ import annotations
@@ -29,29 +31,33 @@ from map_reduce.util.native import compiled
 _SEED_BYTES = 16
 
 KEYS_MOVED_MAX = 1 << 18
-"""Tables with more keys are not converted to dicts, which need three times as much memory."""
+"""Maximum number of keys in a table that is converted to a dict, which triples its memory."""
 
 LARGE_PAIR_BYTES = 64
-"""Larger pairs are written without grouping them first."""
+"""Average pair size from which pairs are written without grouping them first."""
 
 ONCE_SHARE_MIN = 0.95
-"""If at least this share of the pairs have a new key, a table is not worth its time."""
+"""Fraction of pairs with a new key from which grouping in a table no longer pays off."""
 
 KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
 """Few enough to stay in the processor's cache until they are reduced."""
 
 GROUP_VALUES_MAX = 1 << 18
-"""Keys with more values are reduced in the way that limits their memory."""
+"""Maximum number of values per key for the fast path. Larger groups use the memory-bounded path."""
 
 GROUP_NESTED_BYTES_MAX = 4 << 20
-"""So are keys with more bytes of tuples, lists and dicts, whose objects are far larger."""
+"""Maximum size of one key's tuples, lists and dicts for the fast path.
+
+These values become much larger when they are unpickled, so larger groups use the memory-bounded
+path.
+"""
 
 
 class SumTable:
-    """The sum of each key's values. Needs the compiled part.
+    """A hash table that sums the values of each key. Requires the C extension.
 
     Args:
-        counts: whether each pair counts as 1, whatever its value.
+        counts: whether to count each pair as 1, regardless of its value.
 
     Attributes:
         add, add_from, merge: see ``util.native.CompiledTable``.
@@ -68,24 +74,26 @@ class SumTable:
         return len(self.table)
 
     def clear(self) -> None:
-        """Forget all keys, and free their memory."""
+        """Remove all keys, and free their memory."""
         self.table.clear()
 
     def encode(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-        """The segments, as :func:`partitions.encode_groups` yields them."""
+        """Yield (partition, segment, number of values), like :func:`partitions.encode_groups`."""
         hashes = plain_fingerprint(only_ints=self.table.has_only_ints())
         for partition, body, count in self._pickled(partitions, counts=True):
             head = partition, count, count, hashes
             yield partition, with_header(*head, body), count
 
     def segments(self) -> Iterator[tuple[int, Segment]]:
-        """Yield all keys as segments of one partition, each with its length in bytes."""
+        """Yield (size in bytes, segment) for the table's contents, as a single partition."""
         for _, body, _ in self._pickled(1, counts=True):
             yield len(body), Segment.packed(body)
 
     def results(self) -> Iterator[tuple[bytes, int]]:
-        """Yield all keys as result parts (``reduce/output_writer.py``), each with its number of
-        keys."""
+        """Yield (result part, number of keys) for the table's contents.
+
+        ``reduce/output_writer.py`` defines the format of result parts.
+        """
         for _, body, count in self._pickled(1, counts=False):
             yield body, count
 
@@ -101,11 +109,11 @@ class SumTable:
 
 
 class GroupTable:
-    """All values of each key. Needs the compiled part.
+    """A hash table that collects the values of each key. Requires the C extension.
 
     Attributes:
         add, add_from: ``group`` and ``group_from`` of ``util.native.CompiledTable``.
-        count_pairs: returns the number of values of all keys.
+        count_pairs: returns the total number of values.
     """
 
     def __init__(self) -> None:
@@ -118,11 +126,11 @@ class GroupTable:
         return len(self._table)
 
     def clear(self) -> None:
-        """Forget all keys and values, and free their memory."""
+        """Remove all keys and values, and free their memory."""
         self._table.clear()
 
     def encode(self, partitions: int) -> Iterator[tuple[int, bytes, int]]:
-        """The segments, as :func:`partitions.encode_groups` yields them. This empties the table."""
+        """Clear the table, yielding its contents like :func:`partitions.encode_groups`."""
         sizes = self._table.deal(partitions, PRIMES[0])
         keys, counts, values = self._table.listed()
         self.clear()
@@ -141,8 +149,10 @@ class GroupTable:
         return Segment(*self._table.listed())
 
     def packed(self) -> PackedPairs | None:
-        """A copy as packed pairs, if hardly any key repeats, and all values are plain and have no
-        lists or dicts, which map might still fill."""
+        """Return a copy of the table as ``PackedPairs`` if almost all keys are distinct, or None.
+
+        All values must also be plain and contain no lists or dicts, which map might still modify.
+        """
         if len(self) < ONCE_SHARE_MIN * self.count_pairs():
             return None
         pairs = Pairs()
@@ -156,10 +166,10 @@ class GroupTable:
 
 
 class PackedPairs:
-    """Pairs as bytes. Needs the compiled part.
+    """A buffer that stores pairs in serialized form. Requires the C extension.
 
     Args:
-        sorts: whether the keys have to be put in order. Then they must be all str, or all ints.
+        sorts: whether the keys will be sorted. If so, they must be all str or all int.
 
     Attributes:
         add, add_final, is_waiting: see ``util.native.CompiledPairs``.
@@ -175,11 +185,11 @@ class PackedPairs:
         return len(self._pairs)
 
     def clear(self) -> None:
-        """Forget all pairs, and free their memory."""
+        """Remove all pairs, and free their memory."""
         self._pairs.clear()
 
     def are_better_grouped(self) -> bool:
-        """Whether a few keys have many small values. Then it is cheaper to write each key once."""
+        """Return whether the pairs are small and keys repeat, so that grouping them is cheaper."""
         return (
             bool(self._pairs)
             and self._pairs.item_bytes() < LARGE_PAIR_BYTES * len(self)
@@ -189,7 +199,7 @@ class PackedPairs:
     def encode(
         self, partitions: int, ranges: RangePartitioner | None
     ) -> Iterator[tuple[int, bytes, int]]:
-        """The segments, as ``partitions.encode_groups`` gives them."""
+        """Yield (partition, segment, number of values), like ``partitions.encode_groups``."""
         pairs = self._pairs
         if not pairs:
             return
@@ -216,7 +226,7 @@ class PackedPairs:
             first += count
 
     def to_table(self) -> GroupTable | None:
-        """A copy as a table, if keys repeat."""
+        """Return a copy as a ``GroupTable``, or None if few keys repeat or a pair is rejected."""
         if not self._pairs or are_mostly_different(self._pairs):
             return None
         table = GroupTable()
@@ -237,17 +247,21 @@ class PackedPairs:
         return Segment(pairs.keys, None, pairs.values)
 
     def take(self, segment: Segment) -> bool:
-        """Add the pairs of a segment without copying them. Returns False, and adds nothing, if they
-        have other keys or values."""
+        """Add a segment's pairs without copying them, and return whether this succeeded.
+
+        If the segment has unsupported keys or values, nothing is added.
+        """
         return self._pairs.take(segment.body)
 
     def grouped(
         self, *, in_order: bool
     ) -> Iterator[tuple[int, int, list[Any], list[list[Any]]]] | None:
-        """Group the pairs by key, sorted or in order of arrival.
+        """Group the pairs by key, either in sorted order or in insertion order.
 
-        Yields the number of all keys, the number of earlier ones, some keys, and their lists of
-        values. Returns None if one key has too many values.
+        Returns:
+            An iterator over batches, or None if a key has too many values. Each batch is a tuple of
+            the total number of keys, the number of keys in earlier batches, the keys, and their
+            value lists.
         """
         count, most_values = self._pairs.group(in_order)
         nested_bytes = most_values * self._pairs.mean_nested_bytes()

@@ -1,20 +1,20 @@
-"""Stores the values of large keys in a file, and keeps them the same objects for user code.
+"""Stores the values of large groups in a file, while preserving their identity for user code.
 
-Values are pickled in *pieces*, and a few pieces are in memory at a time. Reading a piece creates
-its values anew. Mutable values (dicts, lists, objects) must behave as in a list all the same, so a
-piece that leaves memory is treated like this:
+Values are pickled in *chunks*, of which only a few are in memory at a time. Loading a chunk creates
+new objects. Mutable values (dicts, lists, instances) must still behave as they would in a list, so
+evicting a chunk works as follows:
 
-- If its values have changed, it is written again.
-- Values that user code still holds (``values_in_use.py``) are *pinned*: they stay in memory, and
-  take their places whenever the piece is read. From time to time the pins are checked, and released
-  values go back to the file.
+- If its values have changed, the chunk is written again.
+- Values that user code still references (``values_in_use.py``) are *pinned*: they stay in memory,
+  and replace their stored copies whenever the chunk is loaded. Pins are checked periodically, and
+  values that are no longer referenced are written back to the file.
 
-Sorting writes the values to another file. Pinned values are in both. Of the others there are two
-*versions*, and a change of one cannot reach the other. So from then on, reading the other version
-is an error.
+Sorting writes the values to another file. Pinned values are shared by both files. All other values
+then exist in two *versions*, and a change to one version cannot be propagated to the other. After
+such a change, reading the other version raises an error.
 
-Values outlive the call of reduce: they can be part of its result, or be kept. So a file has no
-name, and is deleted with the last object that reads it.
+Values can outlive the reduce call, because user code can return or store them. The file is
+therefore anonymous, and is deleted with the last object that reads from it.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from map_reduce.execution.shuffle.values_in_use import (
 from map_reduce.system.files import read_at
 
 PIECES_KEPT = 8
-"""How many pieces are in memory, for all keys of a partition."""
+"""Maximum number of chunks in memory, across all keys of a partition."""
 
 REFERENCE_BYTES = 8
 
 
 class _Storage:
-    """A file without a name, which is created with the first data."""
+    """An anonymous, append-only temporary file, which is created on the first write."""
 
     def __init__(self, folder: Path) -> None:
         self.bytes = 0
@@ -52,13 +52,14 @@ class _Storage:
 
     @property
     def is_writable(self) -> bool:
-        """False in a fork by user code, since a file has one writer."""
+        """Whether this process owns the file. A child that user code has forked must not write."""
         return os.getpid() == self._process
 
     def write(self, data: bytes) -> tuple[int, int]:
-        """Append data. Returns its offset and length. Raises OSError."""
+        """Append data, and return its offset and length. Raises OSError."""
         if self._file is None:
-            from tempfile import TemporaryFile  # late: few tasks need it
+            # Imported lazily, because few tasks need it.
+            from tempfile import TemporaryFile
 
             self._file = TemporaryFile(dir=self._folder)  # noqa: SIM115  see __del__
         self._file.write(data)
@@ -76,11 +77,11 @@ class _Storage:
 
 
 class ValuesVersion:
-    """The identity of some stored values, as opposed to their sorted copies.
+    """A token that distinguishes a set of stored values from their sorted copies.
 
     Attributes:
-        copies: the other versions of these values.
-        is_stale: whether values were changed in one of those.
+        copies: the other versions of the same values.
+        is_stale: whether values were modified in one of the other versions.
     """
 
     __slots__ = ("copies", "is_stale")
@@ -90,18 +91,18 @@ class ValuesVersion:
         self.is_stale = False
 
     def copy_from(self, source: ValuesVersion) -> None:
-        """Note that this version has copies of the source's values."""
+        """Record that this version holds copies of the values of ``source``."""
         for other in {source, *source.copies} - {self}:
             other.copies.add(self)
             self.copies.add(other)
 
 
 class ValuePiece:
-    """Some values that are pickled together.
+    """A chunk of values that are stored as one pickle.
 
     Attributes:
-        place: the offset and length of the pickle.
-        pinned: the values that stay in memory, by position; or the list of all of them.
+        place: the offset and length of the pickle in the file.
+        pinned: the values that stay in memory, by index. A list if all values are pinned.
     """
 
     __slots__ = ("pinned", "place", "storage", "version")
@@ -116,12 +117,12 @@ class ValuePiece:
         return self.pinned if isinstance(self.pinned, list) else list(self.pinned.values())
 
     def stored(self) -> list[Any]:
-        """Return new objects of the values in the file. Raises OSError."""
+        """Unpickle fresh copies of the values from the file. Raises OSError."""
         values: list[Any] = load(self.storage.read(*self.place), "values of a key")[0]
         return values
 
     def current(self) -> list[Any]:
-        """Return the values, with the pinned ones in their places. Raises OSError."""
+        """Return the values, with pinned objects replacing their stored copies. Raises OSError."""
         if isinstance(self.pinned, list):
             return self.pinned
         values = self.stored()
@@ -131,32 +132,33 @@ class ValuePiece:
 
 
 class PieceCache:
-    """The pieces that are in memory. User code can read them in several threads.
+    """A cache of the loaded chunks. It is thread-safe, because user code can read from any thread.
 
     Args:
-        bound_bytes: how much memory the process can use before it spills.
+        bound_bytes: the number of bytes that the process can use before it spills.
 
     Attributes:
-        references_left: how many more items the plain lists under the values can have together
-            (``disk_list.py``).
+        references_left: the remaining budget of placeholder items for all ``DiskListValues``
+            objects together (see ``disk_list.py``).
     """
 
     def __init__(self, bound_bytes: int) -> None:
         self.references_left = bound_bytes // 2 // REFERENCE_BYTES
         self.lock = threading.RLock()
         self._loaded: dict[ValuePiece, list[Any]] = {}  # oldest first
-        self._had_pins: set[ValuePiece] = set()  # of the loaded ones
+        # The loaded chunks that had pinned values when they were loaded.
+        self._had_pins: set[ValuePiece] = set()
         self._with_pins: dict[ValuePiece, None] = {}
         self._pins = 0
         self._pins_max = PIECES_KEPT
         self._singletons: Objects = {}
 
     def read(self, piece: ValuePiece, positions: Any) -> Any:
-        """Return the piece's value at a position, or its values in a slice.
+        """Return the chunk's value at an index, or its values in a slice.
 
         Raises:
             OSError: the file cannot be read or written.
-            RuntimeError: the values were changed in another version.
+            RuntimeError: the values were modified in another version.
         """
         with self.lock:
             values = self._loaded.get(piece)
@@ -166,13 +168,16 @@ class PieceCache:
             return (self._load(piece) if values is None else values)[positions]
 
     def peek(self, piece: ValuePiece, positions: Any) -> Any:
-        """Like :meth:`read`, for a reader that keeps no values and after :meth:`flush`."""
+        """Read like :meth:`read`, but without caching the chunk.
+
+        Call :meth:`flush` first. The caller must not retain the values.
+        """
         with self.lock:
             _check_current(piece.version)
             return (self._loaded.get(piece) or piece.current())[positions]
 
     def flush(self) -> Objects:
-        """Drop all pieces from memory. Returns the values that are pinned. Raises OSError."""
+        """Evict all chunks from memory, and return the pinned values. Raises OSError."""
         with self.lock:
             while self._loaded:
                 self._drop_oldest()
@@ -180,7 +185,7 @@ class PieceCache:
             return {id(value): value for value in pinned}
 
     def pin(self, piece: ValuePiece, values: list[Any], positions: list[int]) -> None:
-        """Keep the values at these positions in memory until user code has released them."""
+        """Pin the values at these indices in memory until user code no longer references them."""
         self._set_pins(piece, values, positions)
         if self._pins > self._pins_max:
             self._release_pins()
@@ -203,7 +208,7 @@ class PieceCache:
         self._had_pins.discard(piece)
 
     def _save(self, piece: ValuePiece, values: list[Any]) -> list[int]:
-        """Write the values if they have changed. Returns the positions of those to pin."""
+        """Write the chunk back if it has changed, and return the indices of the values to pin."""
         data = _try_to_pickle(values)
         if data is None:
             return list(range(len(values)))
@@ -213,7 +218,8 @@ class PieceCache:
             piece.place = piece.storage.write(data)
         in_use = objects_in_use(values)
         if not in_use.keys() <= self._singletons.keys():
-            # What a new copy shares with others is pickled by name, and needs no pin.
+            # If even a freshly unpickled copy shares an object with other code, that object is
+            # pickled by name. It keeps its identity without a pin.
             self._singletons.update(objects_in_use(piece.stored()))
         unique = {key: item for key, item in in_use.items() if key not in self._singletons}
         return positions_with(unique, values)
@@ -232,7 +238,8 @@ class PieceCache:
             pinned = piece.pinned
             in_use = objects_in_use(pinned if isinstance(pinned, list) else pinned.values())
             if len(positions_with(in_use, piece.pinned_values())) < len(pinned):
-                del pinned, in_use  # their references would count as those of user code
+                # Drop our own references, which would otherwise be mistaken for those of user code.
+                del pinned, in_use
                 values = piece.current()
                 self._set_pins(piece, values, [])
                 self._set_pins(piece, values, self._save(piece, values))
@@ -244,7 +251,10 @@ class PieceCache:
                 self._mark_copies_if_changed(piece, values)
 
     def _mark_copies_if_changed(self, piece: ValuePiece, values: list[Any]) -> None:
-        """A piece with pins is left out: a change of a pinned value reaches all versions."""
+        """Mark the other versions as stale if the chunk's values were modified.
+
+        Chunks that had pins are skipped, because all versions see a change to a pinned value.
+        """
         current = [copy for copy in piece.version.copies if not copy.is_stale]
         if not current or piece in self._had_pins:
             return
@@ -255,11 +265,11 @@ class PieceCache:
 
 
 class ValueFile:
-    """A file for the values of all keys of a partition that have too many.
+    """A file that stores the values of all oversized groups of a partition.
 
     Args:
-        folder: the folder where it is created with the first values.
-        bound_bytes: how much memory the process can use before it spills.
+        folder: the folder in which the file is created on the first write.
+        bound_bytes: the number of bytes that the process can use before it spills.
     """
 
     def __init__(self, folder: Path, bound_bytes: int = sys.maxsize) -> None:
@@ -272,26 +282,26 @@ class ValueFile:
         return self._storage.bytes
 
     def sibling(self) -> ValueFile:
-        """Return an empty file that shares this one's cache."""
+        """Return a new, empty file that shares this file's chunk cache."""
         file = ValueFile(self._folder)
         file.cache = self.cache
         return file
 
     def of_this_process(self) -> ValueFile:
-        """Return the file to write to: a new one in a fork by user code."""
+        """Return a writable file: this one, or a new one if user code has forked the process."""
         return self if self._storage.is_writable else self.sibling()
 
     def write(
         self, values: list[Any], version: ValuesVersion, pinned: Container[int] = ()
     ) -> ValuePiece:
-        """Write a piece.
+        """Write the values to the file as one chunk.
 
         Args:
-            pinned: the ids of the values that user code may hold.
+            pinned: the ids of the values that user code might still reference.
 
         Raises:
             OSError: the values cannot be written.
-            Exception: whatever user classes raise on being pickled.
+            Exception: any exception from pickling a user's class.
         """
         data = dump_lists(values)
         with self.cache.lock:
@@ -307,7 +317,7 @@ def _try_to_pickle(values: list[Any]) -> bytes | None:
         return dump_lists(values)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  user code has put something into a value that does not pickle
+    except Exception:  # noqa: BLE001  user code can store an unpicklable object in a value
         return None
 
 

@@ -1,21 +1,21 @@
 """Finds the values that user code can still change, because it holds a reference to them.
 
-In a sequential run, a value is one object from map to reduce, so every change of it counts::
+In a sequential run, reduce receives the very object that map emitted, so it sees later changes::
 
     pages = []
     yield session, pages
     pages.append(page)          # reduce sees this page
 
-A value that was pickled or combined is a copy, and would miss the change. So before a task copies
-values, it asks which of them are *in use*: they contain a mutable object that something else than
-these values refers to.
+A value that was pickled or combined is a copy, and would miss such a change. Before a task copies
+values, it therefore determines which of them are *in use*. A value is in use if it contains a
+mutable object that is referenced from outside the values.
 
-The method is that of Python's garbage collector. Walk through the values, and count the references
-among their objects. An object whose reference count is higher is referenced from outside. It is in
-use, and so is everything that it refers to.
+We use the same method as Python's garbage collector: traverse the values, and count the references
+among their objects. An object with a higher reference count must be referenced from outside. That
+object is in use, and so is everything that it refers to.
 
-The answer can be "in use" without reason, for example if the reference is in a local variable that
-is never read again. That only delays the copy.
+False positives are possible, for example if the reference is a local variable that is never read
+again. They only delay the copy.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ from typing import Any
 from map_reduce.util.native import kinds_of
 
 CHUNK_VALUES = 1 << 12
-"""How many values are walked through at a time. This limits the memory of the walk."""
+"""Number of values to traverse at a time. This limits the memory that the traversal needs."""
 
 SEARCH_VALUES = 1 << 6
-"""How many values are searched together before they are searched one by one."""
+"""Number of values per search batch. Only batches with a match are searched value by value."""
 
 _HAS_REFERENCES = 1 << 14  # Py_TPFLAGS_HAVE_GC
 _CONSTANTS = (type, Enum, tzinfo, FunctionType, BuiltinFunctionType, ModuleType)
 _IMMUTABLE_CONTAINERS = frozenset((tuple, frozenset))
 
 Objects = dict[int, Any]
-"""Objects by their ``id``."""
+"""A mapping from ``id(obj)`` to the object."""
 
 
 def can_change(values: Collection[Any]) -> bool:
@@ -57,10 +57,10 @@ def can_change(values: Collection[Any]) -> bool:
 
 
 def objects_in_use(values: Iterable[Any]) -> Objects:
-    """Return the mutable objects in the values that can also be reached from elsewhere.
+    """Return the mutable objects within the values that are also reachable from outside.
 
     Args:
-        values: each must be yielded once for every reference that the caller has to it.
+        values: must yield each value once for every reference that the caller holds to it.
     """
     roots = externally_referenced(values)
     return {
@@ -72,8 +72,11 @@ def objects_in_use(values: Iterable[Any]) -> Objects:
 
 
 def externally_referenced(values: Iterable[Any]) -> list[Any]:
-    """Return the objects in the values that have a reference from elsewhere. Those that are only
-    reached through one of them are left out. For ``values``, see :func:`objects_in_use`."""
+    """Return the objects within the values that are directly referenced from outside.
+
+    Objects that are reachable only through these are omitted. See :func:`objects_in_use` for the
+    requirements on ``values``.
+    """
     shared, references = _shared_objects(iter(values))
     candidates = list(shared.values())
     shared.clear()
@@ -86,7 +89,7 @@ def externally_referenced(values: Iterable[Any]) -> list[Any]:
 
 
 def positions_with(objects: Objects, values: list[Any]) -> list[int]:
-    """Return the positions of the values that are one of these objects, or contain one."""
+    """Return the indices of the values that are, or contain, one of ``objects``."""
     positions: list[int] = []
     for first in range(0, len(values) if objects else 0, SEARCH_VALUES):
         chunk = values[first : first + SEARCH_VALUES]
@@ -106,7 +109,7 @@ def has_repeated_objects(values: list[Any]) -> bool:
 
 
 def _shared_objects(values: Iterator[Any]) -> tuple[Objects, Counter[int]]:
-    """Return the objects with more than one reference, and how many of these are in the values."""
+    """Return the objects with several references, and the counts of their internal references."""
     shared: Objects = {}
     references: Counter[int] = Counter()
     while level := list(islice(values, CHUNK_VALUES)):
@@ -121,7 +124,7 @@ def _shared_objects(values: Iterator[Any]) -> tuple[Objects, Counter[int]]:
 def _first_visits(
     level: list[Any], counts: list[int], shared: Objects, references: Counter[int]
 ) -> list[Any]:
-    """Count the references to shared objects, and return the objects that are new to the walk."""
+    """Count the references to shared objects, and return the objects not visited before."""
     new = []
     for item, count in zip(level, counts, strict=True):
         if count > _OWN_REFERENCES + 1:
@@ -138,7 +141,7 @@ def _contains(values: list[Any], objects: Objects) -> bool:
 
 
 def _levels(level: list[Any]) -> Iterator[list[Any]]:
-    """Yield the objects, then those that they refer to, and so on. Each is yielded once."""
+    """Traverse the object graph breadth first, and yield each level's unvisited objects."""
     seen: set[int] = set()
     while new := {id(item): item for item in _without_constants(level) if id(item) not in seen}:
         seen.update(new)
@@ -156,9 +159,9 @@ def _without_constants(values: Collection[Any]) -> list[Any]:
 
 @lru_cache(maxsize=1024)
 def _is_constant(kind: Any) -> bool:
-    """Whether objects of this type never change, as numbers and dates, or are pickled by name."""
+    """Return whether the type's instances are immutable, like numbers, or are pickled by name."""
     is_scalar = not kind.__flags__ & _HAS_REFERENCES and kind.__hash__ is not None
-    # On newer versions of Python, a Decimal has a reference: to its class.
+    # In newer Python versions, a Decimal references its class, so it does not count as a scalar.
     is_decimal = (kind.__module__, kind.__qualname__) == ("decimal", "Decimal")
     return is_scalar or is_decimal or issubclass(kind, _CONSTANTS)
 
@@ -174,4 +177,4 @@ def _reference_counts(objects: list[Any]) -> list[int]:
 
 
 [_OWN_REFERENCES] = _reference_counts([[]])
-"""The references that the list of objects and the counting itself add to each count."""
+"""Number of references that ``_reference_counts`` and its argument add to each count."""
