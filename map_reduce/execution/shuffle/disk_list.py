@@ -52,8 +52,11 @@ VALUES_AT_FIRST = 1 << 8
 RUNS_MAX = 1 << 8
 """Maximum number of runs. A list that edits have fragmented further is loaded into memory."""
 
-SORTED_VALUES, SORTED_BYTES = 1 << 17, 8 << 20
-"""How much is sorted in memory at a time."""
+SORTED_VALUES = 1 << 17
+"""Maximum number of values that are sorted in memory at a time."""
+
+SORTED_BYTES = 8 << 20
+"""Approximate maximum of the pickled size of the values that are sorted in memory at a time."""
 
 FAN_IN = 16
 """Maximum number of sorted runs to merge at a time."""
@@ -161,8 +164,8 @@ class _FileRange:
     def __len__(self) -> int:
         return len(self.range)
 
-    def __getitem__(self, cut: slice) -> _FileRange:
-        return _FileRange(self.pieces, self.range[cut])
+    def __getitem__(self, index: slice) -> _FileRange:
+        return _FileRange(self.pieces, self.range[index])
 
     def read_item(self, at: int) -> Any:
         piece, position, _ = self.pieces.find(self.range[at])
@@ -175,8 +178,8 @@ class _FileRange:
         """
         piece, first, length = self.pieces.find(self.range[at])
         step = self.range.step
-        room = length - 1 - first if step > 0 else first
-        end = first + step * min(most, len(self.range) - at, room // abs(step) + 1)
+        remaining = length - 1 - first if step > 0 else first
+        end = first + step * min(most, len(self.range) - at, remaining // abs(step) + 1)
         values: list[Any] = read(piece, slice(first, end if end >= 0 else None, step))
         return values
 

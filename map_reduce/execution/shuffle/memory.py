@@ -113,9 +113,9 @@ class MemoryGauge:
         self._checks = 0
         self._unmeasured_bytes = 0
         self._set_bound(bound_bytes)
-        self._baseline_bytes = self._latest_bytes = self._spill_bytes_min = (
-            self._spill_bytes
-        ) = -1  # not measured yet
+        # -1 means that the process has not been measured yet.
+        self._baseline_bytes = self._latest_bytes = -1
+        self._spill_bytes_min = self._spill_bytes = -1
 
     def _set_bound(self, bound_bytes: int) -> None:
         self.bound_bytes = bound_bytes
@@ -199,8 +199,10 @@ def spill_threshold(memory_mb_max: int, slots: int) -> int:
         memory_mb_max: the worker's memory limit in MiB, or 0 for no limit.
         slots: the number of workers that share the machine, or the node's part of it.
     """
-    share = int(memory_of_machine() * SHARE_OF_MACHINE / max(1, slots))
-    return min(share, int((memory_mb_max << 20) * SHARE_OF_BOUND)) if memory_mb_max else share
+    slot_bytes = int(memory_of_machine() * SHARE_OF_MACHINE / max(1, slots))
+    if not memory_mb_max:
+        return slot_bytes
+    return min(slot_bytes, int((memory_mb_max << 20) * SHARE_OF_BOUND))
 
 
 @functools.cache

@@ -122,8 +122,8 @@ def are_mostly_different(keys: Indexed) -> bool:
     """
     step = max(1, len(keys) // SAMPLE)
     sample = [keys[at + hash((at,)) % step] for at in range(0, len(keys) - step + 1, step)]
-    twice = len(sample) - len(set(sample))
-    return twice * len(keys) <= (1 - KEYS_SHARE_MIN) * len(sample) ** 2
+    duplicates = len(sample) - len(set(sample))
+    return duplicates * len(keys) <= (1 - KEYS_SHARE_MIN) * len(sample) ** 2
 
 
 def count_sorted_keys(keys: list[Any]) -> tuple[list[Any], list[int]]:

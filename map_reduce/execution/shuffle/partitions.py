@@ -71,12 +71,12 @@ def encode_groups(
     for partition in range(len(keys)):
         if not keys[partition]:
             continue
-        pieces = _cut_groups if listed else _cut_pairs
+        split_into_chunks = _cut_groups if listed else _cut_pairs
         key_payloads = (
             payloads[partition] if payloads else list(map(groups.__getitem__, keys[partition]))
         )
-        for piece in pieces(keys[partition], key_payloads):
-            yield partition, _encode_piece(partition, *piece), len(piece[2])
+        for chunk in split_into_chunks(keys[partition], key_payloads):
+            yield partition, _encode_piece(partition, *chunk), len(chunk[2])
         keys[partition] = []
         if payloads:
             payloads[partition] = []
@@ -122,10 +122,10 @@ def encode_unsorted_pairs(pairs: Pairs, partitions: int) -> Iterator[tuple[int, 
 
 def encode_sorted_pairs(pairs: Pairs, ranges: RangePartitioner) -> Iterator[tuple[int, bytes, int]]:
     """Encode sorted pairs like :func:`encode_groups`. The reader sorts again and groups them."""
-    cuts = ranges.cuts(pairs.keys)
-    for partition, (first, last) in enumerate(pairwise(cuts)):
-        pieces = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])
-        yield from encode_pieces(partition, pieces)
+    boundaries = ranges.cuts(pairs.keys)
+    for partition, (first, last) in enumerate(pairwise(boundaries)):
+        chunks = _cut_pairs(pairs.keys[first:last], pairs.values[first:last])
+        yield from encode_pieces(partition, chunks)
 
 
 def encode_sorted_chunks(
@@ -192,10 +192,10 @@ def cut_flat_groups(keys: list[Any], counts: list[int], values: list[Any]) -> It
         yield from _cut_by_values(keys, counts, values, values_max)
 
 
-def encode_pieces(partition: int, pieces: Iterable[_Piece]) -> Iterator[tuple[int, bytes, int]]:
-    """Encode pieces as segments, as :func:`encode_groups` does."""
-    for piece in pieces:
-        yield partition, _encode_piece(partition, *piece), len(piece[2])
+def encode_pieces(partition: int, chunks: Iterable[_Piece]) -> Iterator[tuple[int, bytes, int]]:
+    """Encode each chunk as a segment, and yield (partition, segment, number of values)."""
+    for chunk in chunks:
+        yield partition, _encode_piece(partition, *chunk), len(chunk[2])
 
 
 def _concatenate(lists: list[list[Any]]) -> list[Any]:

@@ -58,7 +58,7 @@ class RangePartitioner:
 
         The keys can contain duplicates.
         """
-        firsts = [len(ordered) * cut // ranges for cut in range(1, ranges)] if ordered else []
+        firsts = [len(ordered) * n // ranges for n in range(1, ranges)] if ordered else []
         return cls([ordered[first] for first in firsts])
 
     def partition_keys(self, keys: Iterable[Any]) -> list[list[Any]]:

@@ -39,8 +39,9 @@ LARGE_PAIR_BYTES = 64
 ONCE_SHARE_MIN = 0.95
 """Fraction of pairs with a new key from which grouping in a table no longer pays off."""
 
-KEYS_AT_A_TIME, VALUES_AT_A_TIME = 1 << 10, 1 << 14
-"""Few enough to stay in the processor's cache until they are reduced."""
+KEYS_AT_A_TIME = 1 << 10
+VALUES_AT_A_TIME = 1 << 14
+"""Limits for a batch of groups, which should stay in the CPU cache until it is reduced."""
 
 GROUP_VALUES_MAX = 1 << 18
 """Maximum number of values per key for the fast path. Larger groups use the memory-bounded path."""
@@ -139,8 +140,8 @@ class GroupTable:
             if size:
                 key_counts = counts[first : first + size]
                 end = start + sum(key_counts)
-                pieces = cut_flat_groups(keys[first : first + size], key_counts, values[start:end])
-                yield from encode_pieces(partition, pieces)
+                chunks = cut_flat_groups(keys[first : first + size], key_counts, values[start:end])
+                yield from encode_pieces(partition, chunks)
                 first = first + size
                 start = end
 
@@ -207,11 +208,11 @@ class PackedPairs:
             ends = list(accumulate(pairs.deal(partitions, PRIMES[0]), initial=0))
         else:
             pairs.sort()
-            cuts = ranges.cuts_of_one_type(pairs)
-            if cuts is None:
+            boundaries = ranges.cuts_of_one_type(pairs)
+            if boundaries is None:
                 yield from encode_sorted_pairs(self._as_lists(), ranges)
                 return
-            ends = cuts
+            ends = boundaries
         hashes = plain_fingerprint(only_ints=type(pairs[0]) is int)
         for partition, (first, last) in enumerate(pairwise(ends)):
             for body, count in self._pickled(first, last):
