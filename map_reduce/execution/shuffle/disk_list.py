@@ -56,7 +56,7 @@ SORTED_VALUES = 1 << 17
 """Maximum number of values that are sorted in memory at a time."""
 
 SORTED_BYTES = 8 << 20
-"""Approximate maximum of the pickled size of the values that are sorted in memory at a time."""
+"""Approximate limit on the pickled size of the values that are sorted in memory at a time."""
 
 FAN_IN = 16
 """Maximum number of sorted runs to merge at a time."""
@@ -87,18 +87,18 @@ class _PieceList:
         If this raises, no value is added. See :meth:`ValueFile.write` for ``pinned`` and the
         errors.
         """
-        new_pieces: list[tuple[ValuePiece, int]] = []
+        new_chunks: list[tuple[ValuePiece, int]] = []
         first = count = 0
         while first < len(values):
             count = count_that_fits(values, first, VALUES_MAX, PIECE_BYTES_MAX)
-            new_pieces.append(
+            new_chunks.append(
                 (self.file.write(values[first : first + count], self.version, pinned), count)
             )
             first += count
-        for piece, count in new_pieces:
-            self.pieces.append(piece)
+        for chunk, count in new_chunks:
+            self.pieces.append(chunk)
             self.ends.append(len(self) + count)
-            self.bytes += piece.place[1]
+            self.bytes += chunk.place[1]
         return count
 
     def find(self, position: int) -> tuple[ValuePiece, int, int]:
@@ -168,19 +168,19 @@ class _FileRange:
         return _FileRange(self.pieces, self.range[index])
 
     def read_item(self, at: int) -> Any:
-        piece, position, _ = self.pieces.find(self.range[at])
-        return self.pieces.file.cache.read(piece, position)
+        chunk, position, _ = self.pieces.find(self.range[at])
+        return self.pieces.file.cache.read(chunk, position)
 
     def read_chunk(self, at: int, most: int, read: _Read) -> list[Any]:
         """Read up to ``most`` values from index ``at``, stopping at the end of their chunk.
 
         The result is a new list with at least one value.
         """
-        piece, first, length = self.pieces.find(self.range[at])
+        chunk, first, length = self.pieces.find(self.range[at])
         step = self.range.step
         remaining = length - 1 - first if step > 0 else first
         end = first + step * min(most, len(self.range) - at, remaining // abs(step) + 1)
-        values: list[Any] = read(piece, slice(first, end if end >= 0 else None, step))
+        values: list[Any] = read(chunk, slice(first, end if end >= 0 else None, step))
         return values
 
     def grows_in(self, file: ValueFile) -> bool:

@@ -269,17 +269,17 @@ def _form_of_singleton(key: Any) -> Any:
     if is_singleton:
         return KeyStandIn(pickled, hash(pickled))
     kind: Any = type(key)
-    advice = "use a str, a number or a tuple as key"
+    hint = "use a str, a number or a tuple as key"
     if is_user_module(sys.modules.get(kind.__module__)):
-        advice = (
+        hint = (
             f"define __eq__ and __hash__ in {kind.__qualname__} (or make it a "
-            f"@dataclass(frozen=True)), or {advice}"
+            f"@dataclass(frozen=True)), or {hint}"
         )
     elif isinstance(getattr(key, "__name__", None), str):
-        advice = f"{advice}, such as its __name__"
+        hint = f"{hint}, such as its __name__"
     raise BadKeyError(
         f"{kind.__qualname__} has the default hash, which differs between processes, so equal keys "
-        f"would not be reduced together; {advice}"
+        f"would not be reduced together; {hint}"
     )
 
 

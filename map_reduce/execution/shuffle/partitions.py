@@ -149,8 +149,12 @@ def _cut_pairs(keys: list[Any], values: list[Any]) -> Iterator[_Piece]:
             count_that_fits(values, first, VALUES_MAX), count_that_fits(keys, first, VALUES_MAX)
         )
         is_whole = values_max == len(keys)
-        cut = slice(first, first + values_max)
-        yield keys if is_whole else keys[cut], [1] * values_max, values if is_whole else values[cut]
+        span = slice(first, first + values_max)
+        yield (
+            keys if is_whole else keys[span],
+            [1] * values_max,
+            values if is_whole else values[span],
+        )
         first += values_max
 
 
@@ -169,10 +173,10 @@ def _cut_groups(keys: list[Any], payloads: list[list[Any]]) -> Iterator[_Piece]:
             values_max = min(values_max, keys_max)
         if len(values) <= values_max:
             is_whole = first == 0 and last == len(keys)
-            cut = slice(first, last)
+            span = slice(first, last)
             yield (
-                keys if is_whole else keys[cut],
-                counts if is_whole else counts[cut],
+                keys if is_whole else keys[span],
+                counts if is_whole else counts[span],
                 values,
             )
         else:

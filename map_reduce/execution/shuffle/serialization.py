@@ -73,7 +73,7 @@ def count_that_fits(values: list[Any], first: int, most: int, bytes_max: int = P
         bytes_per_value = len(dump_lists(sample, unread=True)) / len(sample)
     except MemoryError:
         raise
-    except Exception:  # noqa: BLE001  pickling all values will report it
+    except Exception:  # noqa: BLE001  the error is reported when all values are pickled
         return count
     return max(1, min(count, int(bytes_max / bytes_per_value)))
 

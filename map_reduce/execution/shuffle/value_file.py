@@ -61,7 +61,7 @@ class _Storage:
             # Imported lazily, because few tasks need it.
             from tempfile import TemporaryFile
 
-            self._file = TemporaryFile(dir=self._folder)  # noqa: SIM115  see __del__
+            self._file = TemporaryFile(dir=self._folder)  # noqa: SIM115  closed in __del__
         self._file.write(data)
         self._file.flush()
         self.bytes += len(data)
@@ -153,7 +153,7 @@ class PieceCache:
         self._pins_max = PIECES_KEPT
         self._singletons: Objects = {}
 
-    def read(self, piece: ValuePiece, positions: Any) -> Any:
+    def read(self, chunk: ValuePiece, positions: Any) -> Any:
         """Return the chunk's value at an index, or its values in a slice.
 
         Raises:
@@ -161,105 +161,105 @@ class PieceCache:
             RuntimeError: the values were modified in another version.
         """
         with self.lock:
-            values = self._loaded.get(piece)
+            values = self._loaded.get(chunk)
             if values is None:
-                self._find_changes_of_copies(piece.version)
-            _check_current(piece.version)
-            return (self._load(piece) if values is None else values)[positions]
+                self._find_changes_of_copies(chunk.version)
+            _check_current(chunk.version)
+            return (self._load(chunk) if values is None else values)[positions]
 
-    def peek(self, piece: ValuePiece, positions: Any) -> Any:
+    def peek(self, chunk: ValuePiece, positions: Any) -> Any:
         """Read like :meth:`read`, but without caching the chunk.
 
         Call :meth:`flush` first. The caller must not retain the values.
         """
         with self.lock:
-            _check_current(piece.version)
-            return (self._loaded.get(piece) or piece.current())[positions]
+            _check_current(chunk.version)
+            return (self._loaded.get(chunk) or chunk.current())[positions]
 
     def flush(self) -> Objects:
         """Evict all chunks from memory, and return the pinned values. Raises OSError."""
         with self.lock:
             while self._loaded:
                 self._drop_oldest()
-            pinned = (value for piece in self._with_pins for value in piece.pinned_values())
+            pinned = (value for chunk in self._with_pins for value in chunk.pinned_values())
             return {id(value): value for value in pinned}
 
-    def pin(self, piece: ValuePiece, values: list[Any], positions: list[int]) -> None:
+    def pin(self, chunk: ValuePiece, values: list[Any], positions: list[int]) -> None:
         """Pin the values at these indices in memory until user code no longer references them."""
-        self._set_pins(piece, values, positions)
+        self._set_pins(chunk, values, positions)
         if self._pins > self._pins_max:
             self._release_pins()
 
-    def _load(self, piece: ValuePiece) -> list[Any]:
+    def _load(self, chunk: ValuePiece) -> list[Any]:
         while len(self._loaded) >= PIECES_KEPT:
             self._drop_oldest()
-        self._loaded[piece] = values = piece.current()
-        if piece.pinned:
-            self._had_pins.add(piece)
-            self._set_pins(piece, values, [])
+        self._loaded[chunk] = values = chunk.current()
+        if chunk.pinned:
+            self._had_pins.add(chunk)
+            self._set_pins(chunk, values, [])
         return values
 
     def _drop_oldest(self) -> None:
-        piece, values = next(iter(self._loaded.items()))
+        chunk, values = next(iter(self._loaded.items()))
         if can_change(values):
-            self._mark_copies_if_changed(piece, values)
-            self.pin(piece, values, self._save(piece, values))
-        del self._loaded[piece]
-        self._had_pins.discard(piece)
+            self._mark_copies_if_changed(chunk, values)
+            self.pin(chunk, values, self._save(chunk, values))
+        del self._loaded[chunk]
+        self._had_pins.discard(chunk)
 
-    def _save(self, piece: ValuePiece, values: list[Any]) -> list[int]:
+    def _save(self, chunk: ValuePiece, values: list[Any]) -> list[int]:
         """Write the chunk back if it has changed, and return the indices of the values to pin."""
         data = _try_to_pickle(values)
         if data is None:
             return list(range(len(values)))
-        if data != piece.storage.read(*piece.place):
-            if not piece.storage.is_writable:
+        if data != chunk.storage.read(*chunk.place):
+            if not chunk.storage.is_writable:
                 return list(range(len(values)))
-            piece.place = piece.storage.write(data)
+            chunk.place = chunk.storage.write(data)
         in_use = objects_in_use(values)
         if not in_use.keys() <= self._singletons.keys():
             # If even a freshly unpickled copy shares an object with other code, that object is
             # pickled by name. It keeps its identity without a pin.
-            self._singletons.update(objects_in_use(piece.stored()))
+            self._singletons.update(objects_in_use(chunk.stored()))
         unique = {key: item for key, item in in_use.items() if key not in self._singletons}
         return positions_with(unique, values)
 
-    def _set_pins(self, piece: ValuePiece, values: list[Any], positions: list[int]) -> None:
-        self._pins += len(positions) - len(piece.pinned)
+    def _set_pins(self, chunk: ValuePiece, values: list[Any], positions: list[int]) -> None:
+        self._pins += len(positions) - len(chunk.pinned)
         is_whole = len(positions) == len(values)
-        piece.pinned = values if is_whole else {at: values[at] for at in positions}
+        chunk.pinned = values if is_whole else {at: values[at] for at in positions}
         if positions:
-            self._with_pins[piece] = None
+            self._with_pins[chunk] = None
         else:
-            self._with_pins.pop(piece, None)
+            self._with_pins.pop(chunk, None)
 
     def _release_pins(self) -> None:
-        for piece in list(self._with_pins):
-            pinned = piece.pinned
+        for chunk in list(self._with_pins):
+            pinned = chunk.pinned
             in_use = objects_in_use(pinned if isinstance(pinned, list) else pinned.values())
-            if len(positions_with(in_use, piece.pinned_values())) < len(pinned):
+            if len(positions_with(in_use, chunk.pinned_values())) < len(pinned):
                 # Drop our own references, which would otherwise be mistaken for those of user code.
                 del pinned, in_use
-                values = piece.current()
-                self._set_pins(piece, values, [])
-                self._set_pins(piece, values, self._save(piece, values))
+                values = chunk.current()
+                self._set_pins(chunk, values, [])
+                self._set_pins(chunk, values, self._save(chunk, values))
         self._pins_max = 2 * self._pins + PIECES_KEPT
 
     def _find_changes_of_copies(self, version: ValuesVersion) -> None:
-        for piece, values in self._loaded.items():
-            if piece.version in version.copies and can_change(values):
-                self._mark_copies_if_changed(piece, values)
+        for chunk, values in self._loaded.items():
+            if chunk.version in version.copies and can_change(values):
+                self._mark_copies_if_changed(chunk, values)
 
-    def _mark_copies_if_changed(self, piece: ValuePiece, values: list[Any]) -> None:
+    def _mark_copies_if_changed(self, chunk: ValuePiece, values: list[Any]) -> None:
         """Mark the other versions as stale if the chunk's values were modified.
 
         Chunks that had pins are skipped, because all versions see a change to a pinned value.
         """
-        current = [copy for copy in piece.version.copies if not copy.is_stale]
-        if not current or piece in self._had_pins:
+        current = [copy for copy in chunk.version.copies if not copy.is_stale]
+        if not current or chunk in self._had_pins:
             return
         data = _try_to_pickle(values)
-        if data != piece.storage.read(*piece.place) and data != _try_to_pickle(piece.stored()):
+        if data != chunk.storage.read(*chunk.place) and data != _try_to_pickle(chunk.stored()):
             for copy in current:
                 copy.is_stale = True
 
@@ -305,11 +305,11 @@ class ValueFile:
         """
         data = dump_lists(values)
         with self.cache.lock:
-            piece = ValuePiece(self._storage, data, version)
+            chunk = ValuePiece(self._storage, data, version)
             if pinned and can_change(values):
                 positions = [at for at, value in enumerate(values) if id(value) in pinned]
-                self.cache.pin(piece, values, positions)
-        return piece
+                self.cache.pin(chunk, values, positions)
+        return chunk
 
 
 def _try_to_pickle(values: list[Any]) -> bytes | None:
