@@ -1,4 +1,4 @@
-"""``python -m map_reduce.testing``: inject faults into a ring of real processes, and check it."""
+"""``python -m map_reduce.testing``: runs fault injection tests on a ring of real processes."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _check_ring(nodes: int, seed: int | None, seconds: float, number: int) -> str:
-    # Half of the rings store their blocks on disk.
+    # Every other round gives the nodes data folders that survive restarts.
     with ChaosCluster(nodes, seed=seed, keep_data=number % 2 == 0) as cluster:
         print(f"seed {cluster.seed}", flush=True)
         return str(ring_under_chaos(cluster, seconds))

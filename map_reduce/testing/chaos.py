@@ -1,13 +1,14 @@
 """Checks a ring of real processes, and its blocks, under random faults.
 
-Nodes are killed, paused, restarted with and without their blocks, added and stopped, as the
-cluster's seed decides, while a client stores blocks. The faults stay within the limits of
-docs/internals/blocks.md: before a third node loses its blocks, the missing copies are made again.
-Afterwards, when all nodes run again:
+While a client stores blocks, nodes are killed, paused, stopped, added, and restarted with or
+without their blocks. The cluster's random seed selects the faults. They stay within the limits of
+docs/internals/blocks.md: missing copies are re-replicated before a third node loses its blocks.
+Afterwards, when all nodes are running again, we check that:
 
-- the ring is ideal (R1 to R5 of ``dht/ring/invariants.py``, all lists and predecessors);
-- every acknowledged block can be read, and has all its copies;
-- a lookup through any node finds the owner.
+- the ring is ideal (R1 to R5 of ``dht/ring/invariants.py``, with all successor lists and
+  predecessors correct);
+- every acknowledged block is readable and fully replicated;
+- a lookup through any node finds the correct owner.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ from map_reduce.testing.cluster import ChaosCluster
 log = logging.getLogger(__name__)
 
 LOSSES_MAX = 2
-"""The most nodes that lose their blocks before copies are made again."""
+"""Maximum number of nodes that lose their blocks before we wait for re-replication."""
 
 AWAY_MAX = 3
-"""Nodes that are down or paused at the same time."""
+"""Maximum number of nodes that are down or paused at the same time."""
 
 PAUSE_S_MAX = 8.0
 REST_S_MAX = 1.0
@@ -45,12 +46,12 @@ LOOKUPS_PER_NODE = 25
 
 @dataclass
 class ChaosResult:
-    """The faults and the outcome.
+    """Statistics of a fault injection run on the ring and its blocks.
 
     Attributes:
-        faults: how often each kind of fault happened.
-        acknowledged, refused: number of blocks that were stored, and that could not be stored.
-        report: the state of the ring at the end.
+        faults: the number of faults of each kind.
+        acknowledged, refused: the number of block writes that succeeded, and that failed.
+        report: the final state of the ring.
     """
 
     seed: int
@@ -71,7 +72,7 @@ class ChaosResult:
 
 
 class _BlockWriter:
-    """A client that stores blocks one after another, despite all faults."""
+    """A client thread that keeps storing random blocks while faults are injected."""
 
     def __init__(self, session: Session, draw: random.Random) -> None:
         self._session = session
@@ -88,7 +89,8 @@ class _BlockWriter:
             number += 1
             data = self._draw.randbytes(self._draw.randrange(BLOCK_BYTES_MAX))
             with suppress(ClusterError):
-                self._session.members()  # learn new nodes, to connect through any of them
+                # Refresh the member list, so that the session can connect through new nodes too.
+                self._session.members()
             try:
                 ref = self._session.blocks.put(f"chaos/input/{number}", data)
             except ClusterError as error:
@@ -98,16 +100,16 @@ class _BlockWriter:
                 self.acknowledged[ref] = data
 
     def end(self) -> None:
-        """Stop storing blocks; returns when the last one is answered."""
+        """Stop storing blocks, and wait for the last write to finish."""
         self._stop.set()
         self._thread.join()
 
 
 def ring_under_chaos(cluster: ChaosCluster, seconds: float) -> ChaosResult:
-    """Inject faults for ``seconds``, let the ring heal, and check it.
+    """Inject faults for ``seconds``, let the ring recover, and check the ring and its blocks.
 
     Raises:
-        ClusterError: a check failed; the message has the problem, the seed, and the faults.
+        ClusterError: a check failed. The message includes the seed and the injected faults.
     """
     result = ChaosResult(cluster.seed, seconds)
     session = cluster.access()
@@ -144,7 +146,8 @@ def _inject_faults(cluster: ChaosCluster, until_s: float, result: ChaosResult) -
             continue
         if kind == "kill" and losses == LOSSES_MAX:
             cluster.resume()
-            cluster.await_copies()  # the same number of nodes can fail again
+            # Once all blocks are fully replicated, the ring tolerates LOSSES_MAX more losses.
+            cluster.await_copies()
             losses = 0
         result.faults[kind] += 1
         if kind == "kill":
@@ -161,17 +164,17 @@ def _inject_faults(cluster: ChaosCluster, until_s: float, result: ChaosResult) -
 
 
 def _replace(cluster: ChaosCluster) -> None:
-    """Replace a node that is down, for good, by a new one."""
+    """Permanently replace a node that is down with a new node."""
     gone = cluster.draw.choice(cluster.down)
     cluster.nodes.remove(gone)
     cluster.add()
 
 
 def check_lookups(cluster: ChaosCluster, session: Session) -> int:
-    """Look up places through each node; return the number of lookups.
+    """Check lookups of many identifiers through each node, and return the number of lookups.
 
     Raises:
-        ClusterError: a lookup found another node than the owner.
+        ClusterError: a lookup returned a node other than the owner.
     """
     addresses = [node.address for node in cluster.running]
     count = 0

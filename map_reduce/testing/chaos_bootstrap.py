@@ -1,10 +1,11 @@
-"""Checks that nodes that start together never form two rings if their seed dies.
+"""Checks that concurrently starting nodes never form two rings if their seed node dies.
 
-Many nodes start at the same time, and the one that all of them join, the *seed*, is killed.
+Many nodes start at the same time and join through one *seed* node, which is then killed.
 
-Usually, all nodes that started form one ideal ring. But a node that has met only the seed has no
-way to find the others, and cannot distinguish a death from a broken network. It is then cut off,
-serves nothing and says so. Nodes that could not join end with a message. There are never two rings.
+Usually, all nodes that started form one ideal ring. However, a node that has only contacted the
+seed cannot find the others, and cannot distinguish a crash from a network failure. Such a node is
+*cut off*: it serves no requests, and reports its state. Nodes that could not join exit with an
+error message. There must never be two rings.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ START_S_MAX = 60.0
 
 
 class BootstrapResult(NamedTuple):
-    """The outcome; ``refusals`` are the last lines that refused nodes wrote."""
+    """The outcome of a bootstrap test. ``refusals`` has the last log line of each failed join."""
 
     joined: int
     refusals: tuple[str, ...]
@@ -41,11 +42,12 @@ class BootstrapResult(NamedTuple):
 def start_while_the_seed_dies(
     cluster: ChaosCluster, nodes: int, known: int, timeout_s: float = 60.0
 ) -> BootstrapResult:
-    """Start ``nodes`` nodes that join a cluster of one; kill that one when it knows ``known`` of
-    them.
+    """Start ``nodes`` nodes, and kill their seed node once it knows ``known`` of them.
+
+    The seed must be the only running node of ``cluster``.
 
     Raises:
-        ClusterError: the outcome is wrong; the message says how.
+        ClusterError: the outcome is invalid. The message explains why.
     """
     (seed,) = cluster.running
     session = cluster.access()
@@ -76,7 +78,8 @@ def start_while_the_seed_dies(
         "one ideal ring of all nodes that can find each other",
         timeout_s,
     )
-    for node in cluster.running:  # also nodes that the first one does not know
+    # Check every running node, including any that the first node does not know.
+    for node in cluster.running:
         if not any(place.member.address == node.address for place in report.census.places):
             raise ClusterError(f"{node.address} is in another ring:\n{format_ring_report(report)}")
     cut_off = len(report.census.cut_off())
@@ -84,7 +87,10 @@ def start_while_the_seed_dies(
 
 
 def is_rightly_cut_off(census: Census, successors_max: int) -> bool:
-    """Whether some nodes are cut off, the rest form one ideal ring, and neither knows the other."""
+    """Return whether some nodes are cut off for a valid reason.
+
+    The remaining nodes must form one ideal ring, and no node may have a contact in the other group.
+    """
     cut_off = census.cut_off()
     serving = {member: state for member, state in census.ring().items() if member not in cut_off}
     for place in census.places:

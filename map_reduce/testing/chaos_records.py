@@ -1,15 +1,16 @@
-"""Checks the records of a ring of real processes under random faults.
+"""Checks the DHT records of a ring of real processes under random faults.
 
-Clients read, write, compare and add, on a few records, while nodes are killed, paused and
-restarted, some without their stored records. Afterwards, for each record:
+Clients run read, write, compare-and-set and add operations on a few records, while nodes are
+killed, paused and restarted, sometimes without their stored records. Afterwards, we check for each
+record that:
 
-- the history of all operations is linearizable, by the checker that the simulator also uses;
+- its history of operations is linearizable, using the same checker as the simulator;
 - all its members are running nodes;
-- a client that knows only the record's birth certificate reads the same value as the others.
+- a new client, which knows only the record's birth certificate, reads the same value as the others.
 
-The faults stay within the limits that records promise to survive. A second node loses its stored
-records only after all records have been moved away from the first one. Pauses, and deaths of nodes
-that keep their records, hit up to three nodes at a time.
+The faults stay within the limits that records are guaranteed to survive. A second node loses its
+data only after all records have been moved off the first one. Pauses, and crashes that preserve a
+node's data, affect up to three nodes at a time.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ SETTINGS = {
     "MR_REQUEST_TIMEOUT": "0.3",
     "MR_RECORD_MOVE_AFTER": "1",
 }
-"""Each record has three members, so of five nodes two are spare; short intervals make it quick."""
+"""Node settings for the record test, with short intervals to keep it fast.
+
+Each record has three members, so a ring of five nodes has two spares.
+"""
 
 RECORDS = 4
 RECORDS_PAUSE_S_MAX = 4.0
@@ -48,12 +52,12 @@ WITHIN_S = 3.0
 REPAIR_S_MAX = 90.0
 
 STEP = 1_000_000
-"""Written values are multiples of this, so that they differ despite additions."""
+"""Spacing between written values, which keeps them distinct even after increments."""
 
 
 @dataclass
 class RecordChaosResult:
-    """The operations by kind and outcome, and the faults by kind."""
+    """Statistics of a record test: the faults by kind, and the operations by outcome."""
 
     seed: int
     seconds: float
@@ -73,11 +77,12 @@ class RecordChaosResult:
 def records_under_chaos(
     cluster: ChaosCluster, seconds: float, clients: int = 4
 ) -> RecordChaosResult:
-    """Use records of a ring that was started with ``SETTINGS``, while faults hit it for
-    ``seconds``.
+    """Operate on records while injecting faults for ``seconds``, then check their histories.
+
+    The cluster must have been started with ``SETTINGS``.
 
     Raises:
-        ClusterError: a check failed; the message has the problem, the seed, and the faults.
+        ClusterError: a check failed. The message includes the seed and the injected faults.
     """
     result = RecordChaosResult(cluster.seed, seconds)
     watcher = cluster.access()
@@ -107,21 +112,23 @@ def records_under_chaos(
 
 
 def _create_record(session: Session, number: int) -> Record:
-    """Create a record with members from the ring."""
+    """Create a record whose members are chosen from the ring."""
     nonce = time.time_ns().to_bytes(16, "big")
     members = session.records.choose_members(identifier_of(f"record {number}"))
     return Birth(b"%d" % number, nonce, members).record()
 
 
 class _RecordClient:
-    """A client with its own thread and connection."""
+    """A client that runs random record operations, with its own thread and connection."""
 
     def __init__(self, cluster: ChaosCluster, records: Sequence[Record], number: int) -> None:
         self._session = cluster.access()
-        self._session.members()  # learn all nodes, to connect through any of them
+        # Fetch the member list, so that the session can connect through any node.
+        self._session.members()
         self._records = records
         self._draw = random.Random(f"{cluster.seed}/{number}")
-        self._new_values = itertools.count(number + 1, 1000)  # no other client writes these values
+        # Each client writes its own disjoint sequence of values.
+        self._new_values = itertools.count(number + 1, 1000)
         self._seen: dict[str, int] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"map-reduce-chaos-{number}")
@@ -241,10 +248,10 @@ def _inject_faults(
 
 
 def _await_repair(cluster: ChaosCluster, watcher: Session, records: Sequence[Record]) -> None:
-    """Restart all nodes, and wait until no record has a lost member any more.
+    """Bring all nodes back up, and wait until every record has replaced its lost members.
 
     Raises:
-        ClusterError: a record was not moved in time; the message has the record and its members.
+        ClusterError: a record was not repaired in time. The message names it and its members.
     """
     cluster.heal()
     until_s = time.monotonic() + REPAIR_S_MAX
@@ -259,7 +266,7 @@ def _await_repair(cluster: ChaosCluster, watcher: Session, records: Sequence[Rec
 
 
 def _repair_problem(watcher: Session, record: Record) -> str | None:
-    """Return why the record still needs repair, or None."""
+    """Return the reason why the record still needs repair, or None."""
     try:
         watcher.members()
         state = watcher.records.read(record, within_s=WITHIN_S)
@@ -285,7 +292,7 @@ def _check_history(
     watcher: Session,
     history: Sequence[tuple[Record, Operation]],
 ) -> None:
-    """Raises ClusterError if the record's history is not linearizable, or the record is lost."""
+    """Raise ClusterError if the record is lost, or if its history is not linearizable."""
     operations = [operation for target, operation in history if target == record]
     with cluster.access() as newcomer:
         for session in (watcher, newcomer):

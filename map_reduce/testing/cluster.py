@@ -1,9 +1,11 @@
-"""Run a ring of real node processes on loopback, and inject faults: SIGKILL, SIGSTOP, and restarts
-at the same address. The nodes run the same code as in production.
+"""Runs a ring of real node processes on loopback, and injects faults into it.
 
-The seed decides which node the ``random`` methods hit; the caller decides when. The operating
-system schedules the processes, so a seed repeats the decisions, but not the run. (The simulator
-repeats runs.)
+The faults are SIGKILL, SIGSTOP, and restarts at the same address. The nodes run the same code as in
+production.
+
+The random seed determines which node the ``…_random`` methods affect, and the caller decides when.
+Because the operating system schedules the processes, a seed reproduces these choices but not the
+exact run. Use the simulator for reproducible runs.
 """
 
 from __future__ import annotations
@@ -38,20 +40,24 @@ STARTS_MAX = 3
 POLL_S = 0.1
 DUMP_S_MAX = 5.0
 LAST_FRAME = b" in _run_module_as_main\n"
-"""The end of a node's stacks: its main thread comes last, and its first call."""
+"""The last line of a node's stack dump: the outermost frame of its main thread."""
 
 STOP_S_MAX = 60.0
-"""How long a node may take to stop. To hand over its blocks and then its records takes up to 10 s
-each (``MR_HANDOVER_S_MAX``), and a busy machine needs longer for the rest."""
+"""Timeout for a node's graceful shutdown.
+
+Handing over its blocks and then its records takes up to 10 s each (``MR_HANDOVER_S_MAX``), and the
+other steps can be slow on a busy machine.
+"""
 
 
 class ChaosNode:
-    """A node of a ChaosCluster: an address, and the processes that run there one after another.
+    """A node of a ChaosCluster. It keeps its address across restarts of its process.
 
     Attributes:
-        number: counted from 0, in the order in which nodes were added.
+        number: the node's index, from 0, in the order in which nodes were added.
         state: ``"running"``, ``"paused"`` or ``"down"``.
-        data_folder: folder for its blocks; None: a folder that is deleted with the process.
+        data_folder: the folder for the node's blocks. If None, the node uses a temporary folder
+            that is deleted with its process.
     """
 
     def __init__(
@@ -86,18 +92,18 @@ class ChaosCluster:
             assert job.result() == expected
 
     Args:
-        nodes: number of nodes at the start.
-        seed: determines what the ``…_random`` methods do. By default, it is chosen at random. Error
-            messages contain it.
+        nodes: the initial number of nodes.
+        seed: the random seed for the ``…_random`` methods. By default, it is chosen at random.
+            Error messages include it.
         slots: the number of worker processes on each node.
-        keep_data: give each node a data folder, so that it keeps its data across restarts.
-        settings: ``MR_…`` environment variables of the nodes, as in docs/operating/settings.md.
+        keep_data: whether each node gets a data folder, so that its data survives restarts.
+        settings: ``MR_…`` environment variables for the nodes (see docs/operating/settings.md).
 
     The nodes' log is at :attr:`log_path`. All nodes stop when the cluster is closed, or when this
     process dies.
 
     Raises:
-        NoNodeError: a node did not start; the message has the last lines of the log.
+        NoNodeError: a node did not start. The message includes the last lines of the log.
         ConfigError: the platform is Windows, where nodes cannot run.
     """
 
@@ -114,7 +120,8 @@ class ChaosCluster:
         self.seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
         self.draw = random.Random(self.seed)
         self.nodes: list[ChaosNode] = []
-        self.story: list[str] = []  # each fault, its node, and the time since the start
+        # A log of the faults, each with its node and the time since the cluster started.
+        self.story: list[str] = []
         self._slots = slots
         self._settings = dict(settings or {})
         self._keep_data = keep_data
@@ -123,7 +130,8 @@ class ChaosCluster:
         self._log = open(self.log_path, "ab")  # noqa: SIM115  # closed with the cluster
         self._processes: list[subprocess.Popen[bytes]] = []
         self._timers: list[threading.Timer] = []
-        self._lock = threading.Lock()  # for the states, which timers change too
+        # Protects the nodes' states, which timer threads also modify.
+        self._lock = threading.Lock()
         self._numbers = itertools.count()
         self._start_s = time.monotonic()
         try:
@@ -139,7 +147,7 @@ class ChaosCluster:
 
     @property
     def running(self) -> list[ChaosNode]:
-        """The nodes that are running."""
+        """The nodes that are neither paused nor down."""
         return self._nodes_in("running")
 
     @property
@@ -148,7 +156,7 @@ class ChaosCluster:
 
     @property
     def down(self) -> list[ChaosNode]:
-        """Nodes that were killed or stopped, and not restarted."""
+        """The nodes that were killed or stopped, and have not been restarted."""
         return self._nodes_in("down")
 
     def node_at(self, address: Address | str) -> ChaosNode:
@@ -159,21 +167,21 @@ class ChaosCluster:
         raise KeyError(f"no node of this cluster listens at {address}")
 
     def master_of(self, job_id: str) -> ChaosNode:
-        """Return the node that is the master of a job now. Raises ClusterError if there is none."""
+        """Return the current master node of a job. Raises ClusterError if there is none."""
         for member, node in self.report().nodes.items():
             if any(job.job_id == job_id for job in node.jobs):
                 return self.node_at(member.address)
         raise ClusterError(f"no node is master of job {job_id} now")
 
     def server(self) -> ServerInterface:
-        """Return a client of a running node. Raises NoNodeError if none answers."""
+        """Return a client connected to a running node. Raises NoNodeError if none responds."""
         addresses = [str(node.address) for node in self.running]
         if not addresses:
             raise NoNodeError("no node of this cluster is running")
         return ServerInterface(addresses[0], quiet=True)
 
     def access(self) -> Session:
-        """Return a client's access to the cluster; the caller closes it. Raises NoNodeError."""
+        """Open a session with the cluster, which the caller must close. Raises NoNodeError."""
         transport = PyroTransport(credentials())
         try:
             return connect([node.address for node in self.running], transport)
@@ -182,11 +190,11 @@ class ChaosCluster:
             raise
 
     def add(self) -> ChaosNode:
-        """Start one more node, and wait until it is a member. Raises NoNodeError."""
+        """Start a new node, and wait until it has joined the ring. Raises NoNodeError."""
         return self.add_all(1)[0]
 
     def add_all(self, count: int) -> list[ChaosNode]:
-        """Start several nodes at the same time. Raises NoNodeError."""
+        """Start ``count`` new nodes concurrently, and return them. Raises NoNodeError."""
         added, refusals = self.try_to_add(count)
         if refusals:
             raise refusals[0]
@@ -195,10 +203,9 @@ class ChaosCluster:
     def try_to_add(
         self, count: int, meanwhile: Callable[[], object] = lambda: None
     ) -> tuple[list[ChaosNode], list[NoNodeError]]:
-        """Start ``count`` nodes at the same time; return those that started, and the others'
-        errors.
+        """Start ``count`` nodes concurrently, and return the started nodes and the startup errors.
 
-        ``meanwhile`` is called while they start.
+        ``meanwhile`` is called while the nodes are starting.
         """
         join = [node.address for node in self.running[:3]]
         numbers = [next(self._numbers) for _ in range(count)]
@@ -220,7 +227,7 @@ class ChaosCluster:
         return added, refusals
 
     def kill(self, *nodes: ChaosNode) -> None:
-        """Send SIGKILL to all of these nodes at about the same time."""
+        """Send SIGKILL to all the given nodes at about the same time."""
         with self._lock:
             victims = [node for node in nodes if node.state != "down"]
             for node in victims:
@@ -231,10 +238,10 @@ class ChaosCluster:
             self._log_event(f"killed {node.number}")
 
     def stop(self, node: ChaosNode) -> None:
-        """Tell a node to stop normally, and wait until it has ended.
+        """Shut a node down gracefully, and wait for its process to exit.
 
         Raises:
-            ClusterError: the node had not ended after a minute, and was killed.
+            ClusterError: the node did not exit within a minute, and was killed.
         """
         self.resume(node)
         node.process.send_signal(signal.SIGTERM)
@@ -251,7 +258,7 @@ class ChaosCluster:
         self._log_event(f"stopped {node.number}")
 
     def pause(self, node: ChaosNode, for_s: float | None = None) -> None:
-        """Send SIGSTOP: the node does not answer until :meth:`resume`, or for ``for_s`` seconds."""
+        """Freeze a node with SIGSTOP, until :meth:`resume` is called or ``for_s`` seconds pass."""
         with self._lock:
             if node.state != "running":
                 return
@@ -264,7 +271,7 @@ class ChaosCluster:
             timer.start()
 
     def resume(self, *nodes: ChaosNode) -> None:
-        """Send SIGCONT to these nodes, or to all that are paused."""
+        """Send SIGCONT to the given nodes, or to all paused nodes if none are given."""
         for node in nodes or self.nodes:
             with self._lock:
                 if node.state != "paused":
@@ -274,13 +281,13 @@ class ChaosCluster:
             self._log_event(f"resumed {node.number}")
 
     def restart(self, node: ChaosNode, *, keep_data: bool = True) -> None:
-        """Start a node again at its address. If it is not down, kill it first.
+        """Restart a node at the same address, killing it first if it is not down.
 
         Args:
             keep_data: whether to keep the node's data folder, rather than empty it.
 
-        A node cannot join until its neighbours have noticed that its old process is dead, and exits
-        with a message if it tries too early. It is therefore started up to three times.
+        A node cannot rejoin until its neighbours have detected that its old process is dead, and it
+        exits with an error if it tries too early. This method therefore makes up to three attempts.
 
         Raises:
             NoNodeError: the node did not start, or there is no ring to join.
@@ -294,7 +301,7 @@ class ChaosCluster:
         self._start_again(node, join, keep_data)
 
     def restart_all(self) -> None:
-        """Kill all nodes, as a power cut would, and start them again with their data folders.
+        """Simulate a power failure: kill all nodes, and restart them with their data folders.
 
         Raises:
             NoNodeError: a node did not start.
@@ -319,41 +326,43 @@ class ChaosCluster:
         self._log_event(f"restarted {node.number}{kept}")
 
     def heal(self) -> None:
-        """Resume and restart all nodes."""
+        """Resume all paused nodes, and restart all nodes that are down."""
         self.resume()
         for node in self.down:
             self.restart(node)
 
     def kill_random(self, count: int = 1) -> list[ChaosNode]:
-        """Kill ``count`` running or paused nodes, chosen by the seed, and return them."""
+        """Kill ``count`` randomly chosen running or paused nodes, and return them."""
         victims = self.draw.sample(self._nodes_in("running", "paused"), count)
         self.kill(*victims)
         return victims
 
     def pause_random(self, for_s: float | None = None) -> ChaosNode:
-        """Pause a running node, chosen by the seed, and return it."""
+        """Pause a randomly chosen running node, and return it."""
         node = self.draw.choice(self.running)
         self.pause(node, for_s)
         return node
 
     def restart_random(self, *, keep_data: bool = True) -> ChaosNode:
-        """Restart a node that is down, chosen by the seed, and return it."""
+        """Restart a randomly chosen node that is down, and return it."""
         node = self.draw.choice(self.down)
         self.restart(node, keep_data=keep_data)
         return node
 
     def report(self) -> RingReport:
-        """Ask all running nodes for the state of the ring. Raises NoNodeError, ClusterError."""
+        """Query all running nodes for the ring's state. Raises NoNodeError or ClusterError."""
         with self.access() as session:
             return collect_ring_report(session, [node.address for node in self.running])
 
     def await_whole(self, timeout_s: float = 60.0) -> RingReport:
-        """Wait until the ring consists of exactly the running nodes, and each of them can send
-        tasks to all the others. Return the ring's state.
+        """Wait until the ring has converged, and return its state.
+
+        The ring has converged when it consists of exactly the running nodes, and each node can send
+        tasks to all the others.
 
         Raises:
-            ClusterError: the ring is not whole after ``timeout_s`` seconds; the message says what
-                is wrong.
+            ClusterError: the ring has not converged after ``timeout_s`` seconds. The message says
+                what is wrong.
         """
         what = "the ring is ideal, and all masters know all nodes"
         return self.await_report(self._is_ready, what, timeout_s)
@@ -364,12 +373,13 @@ class ChaosCluster:
         return self.is_whole(report) and known == [count] * count
 
     def await_copies(self, timeout_s: float = 120.0) -> RingReport:
-        """Wait until all copies and records are complete, so that the same number of nodes can fail
-        again.
+        """Wait until all blocks and records are fully replicated, and return the ring's state.
+
+        Afterwards, the ring again tolerates its full number of node failures.
 
         Raises:
-            ClusterError: they are still incomplete after ``timeout_s`` seconds; the message says
-                what is missing.
+            ClusterError: replication is still incomplete after ``timeout_s`` seconds. The message
+                says what is missing.
         """
         return self.await_report(self._has_all_copies, "all copies are made", timeout_s)
 
@@ -380,15 +390,17 @@ class ChaosCluster:
         return self.is_whole(report) and not any(missing)
 
     def is_whole(self, report: RingReport) -> bool:
-        """Whether this is an ideal ring of exactly the running nodes."""
+        """Return whether the report shows an ideal ring of exactly the running nodes."""
         members = {member.address for member in report.census.ring()}
         return report.whole and members == {node.address for node in self.running}
 
     def await_report(
         self, holds: Callable[[RingReport], bool], what: str, timeout_s: float
     ) -> RingReport:
-        """Ask for the state of the ring until ``holds`` is true. Raises ClusterError after
-        ``timeout_s``."""
+        """Poll the ring's state until it satisfies the predicate ``holds``, and return that state.
+
+        Raises ClusterError after ``timeout_s`` seconds.
+        """
         deadline_s = time.monotonic() + timeout_s
         last = "nobody answered"
         while True:
@@ -405,7 +417,7 @@ class ChaosCluster:
             time.sleep(POLL_S)
 
     def dump_stacks(self) -> None:
-        """Have the running nodes write their threads' stacks to the log, one after another."""
+        """Make each running node in turn write the stack traces of its threads to the log."""
         for node in self.running:
             self._log.write(f"stacks of node {node.number} ({node.address}):\n".encode())
             self._log.flush()
@@ -463,5 +475,5 @@ class ChaosCluster:
         self.story.append(f"{time.monotonic() - self._start_s:8.2f} s  {event}")
 
     def told(self) -> str:
-        """Return the seed and all faults, for an error message."""
+        """Return the seed and the log of injected faults, formatted for an error message."""
         return "\n".join(["", f"seed {self.seed}; what was done:", *self.story])

@@ -1,4 +1,4 @@
-"""Reads the records of a job's input in this process, with the code that workers use."""
+"""Reads a job's input records in the current process, with the same code that workers use."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from map_reduce.shipping.items import pickle_items, unpickle
 
 
 class InputRecord(NamedTuple):
-    """The two arguments of one call of map, and what ``origin()`` returns in that call."""
+    """The key and value for one map call, and the result of ``origin()`` during that call."""
 
     key: Any
     value: Any
@@ -34,15 +34,15 @@ class InputRecord(NamedTuple):
 
 
 def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, None, None]:
-    """Yield the records of an input in the order of the sequential run.
+    """Yield the input's records in sequential order.
 
     Args:
-        keep: whether the caller keeps the records. If so, an item that its iterator changes later
-            is copied.
+        keep: whether the caller retains the records. If so, items that their iterator later
+            modifies are copied.
 
     Raises:
-        InputError: as ``startup`` or its job would.
-        MapReduceError: the input is a job that has failed, or its data cannot be fetched.
+        InputError: in the same cases as ``startup`` or its job.
+        MapReduceError: the input is a failed job, or its data cannot be fetched.
     """
     with ExitStack() as stack:
         for part in pin_inputs(data):
@@ -63,7 +63,7 @@ def read_records(data: Any, *, keep: bool = False) -> Generator[InputRecord, Non
 
 
 def recognise_map(data: Any, function: Any) -> Any:
-    """Return the map function with the decimal mark that a job would recognise in the input."""
+    """Return the map function, configured with the decimal separator detected in the input."""
     if not (type(function) is Fields and function.is_number):
         return function
     parts = (part for part in list_inputs(data) if not isinstance(part, StoredInput))
@@ -71,7 +71,7 @@ def recognise_map(data: Any, function: Any) -> Any:
 
 
 def _converting(records: Iterator[InputRecord], converters: Converters) -> Iterator[InputRecord]:
-    """Let the reader find the user's functions for columns, but only while it reads."""
+    """Yield the records, binding the user's column converters only while each one is read."""
     if not converters:
         yield from records
         return
@@ -119,11 +119,11 @@ def _read_split(split: Split, block: Path | None) -> Iterator[InputRecord]:
 
 
 SentRecord = tuple[Any, Any, str, int | None]
-"""A record's key and value, and the file and number of its origin."""
+"""A record as it is sent to nodes: its key, its value, and its origin's file and number."""
 
 
 def copy_records(records: Sequence[InputRecord]) -> list[SentRecord]:
-    """Return the records as nodes get them. Functions that run here cannot change these copies."""
+    """Return pickled copies of the records for the nodes, which local calls cannot modify."""
     items = [(key, value, *origin) for key, value, origin in records]
     copies: list[SentRecord] = unpickle(pickle_items(items))
     return copies

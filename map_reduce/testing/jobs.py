@@ -1,14 +1,14 @@
-"""Runs a user's job on real processes that die and freeze, and checks its result.
+"""Runs a user's job on real nodes that are killed and paused, and checks its result.
 
 Faults are injected in rounds::
 
-    kill or pause, at most (nodes - 1) // 2 at a time ──▶ restart them, await all copies
+    kill or pause, at most (nodes - 1) // 2 at a time ──▶ restart them, await replication
       ▲                                                                 │
-      └─────────────────── until the job has ended ◀────────────────────┘
+      └────────────────── until the job has finished ◀──────────────────┘
 
-A ring of this size must survive these faults (docs/operating/reliability.md). So any other result
-than that of the sequential run is a defect: in the library, or in functions that return different
-values for the same input.
+A ring of this size must survive these faults (docs/operating/reliability.md). A result that differs
+from the sequential run therefore indicates a bug in the library, or non-deterministic user
+functions.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ from map_reduce.testing.sequential_run import describe_difference, run_loop
 from map_reduce.util.blocking import call_and_wait
 
 REST_S = (0.1, 1.0)
-"""Pause between two faults."""
+"""Minimum and maximum delay between two faults, in seconds."""
 
 PAUSE_S = (0.2, 8.0)
 
 
 class ChaosRun(NamedTuple):
-    """A job that gave the right result.
+    """The report of a successful :func:`run_under_chaos` call.
 
     Attributes:
-        seed: the seed that determined the faults.
+        seed: the random seed that determined the faults.
         result: the result of the job.
-        faults: how many nodes were killed or paused during the job.
-        story: each fault, with its node and time.
+        faults: the number of times that a node was killed or paused during the job.
+        story: a log of the faults, with the node and time of each.
     """
 
     seed: int
@@ -68,24 +68,24 @@ def run_under_chaos(
     timeout_s: float = 300.0,
     settings: Mapping[str, str] | None = None,
 ) -> ChaosRun:
-    """Run a job while nodes die or pause, and compare the result with :func:`sequential`.
+    """Run a job while killing and pausing nodes, and compare its result with :func:`sequential`.
 
     For example::
 
         run = run_under_chaos(["a b", "b"], maps.words, reducers.count, seed=7)
 
     Args:
-        data: any input of ``startup``. It has to fit in memory.
-        seed: determines which nodes die or pause, and when. By default, it is chosen at random.
-            Error messages contain it.
+        data: any input that ``startup`` accepts. It must fit in memory.
+        seed: determines which nodes are killed or paused, and when. By default, it is chosen at
+            random. Error messages include it.
         nodes, slots, settings: see :class:`ChaosCluster`.
-        last_s: the minimum duration of the map phase, in seconds. A small job pauses before each
-            record, so that there is time for faults to happen. 0 disables the pauses.
+        last_s: the minimum duration of the map phase, in seconds. A small job sleeps before each
+            record, so that there is time for faults to happen. 0 disables the delay.
         timeout_s: the maximum number of seconds that the job can take.
 
     Raises:
-        AssertionError: the result differs, or the job failed; the message has the differences, the
-            seed, and the faults.
+        AssertionError: the result differs, or the job failed. The message includes the differences,
+            the seed and the injected faults.
     """
     data = with_columns(data, column_names(map))
     map = recognise_map(data, map)
@@ -126,14 +126,14 @@ def _are_files(data: Any) -> bool:
 
 
 def _map_record(map: MapFunction, index: int, record: SentRecord) -> list[Any]:
-    """Call map for a record of :func:`copy_records` that was sent as an item."""
+    """Call ``map`` on a record from :func:`copy_records`, with its original key and origin."""
     key, value, file, number = record
     with providing_origins(lambda: Origin(file, number)):
         return list(call_and_wait(map, key, value))
 
 
 class _SlowedMap:
-    """A map function with a pause before each record."""
+    """A wrapper for a map function that sleeps before each record."""
 
     def __init__(self, map: MapFunction, pause_s: float) -> None:
         self._map = map
@@ -170,7 +170,7 @@ class _FaultInjector:
             self.problem = f"the ring did not heal: {error}"
 
     def _inject(self) -> bool:
-        """Hit as many nodes as a ring of this size survives; return whether to continue."""
+        """Kill or pause as many nodes as the ring tolerates, and return whether to continue."""
         cluster = self._cluster
         draw = self._cluster.draw
         for _ in range((len(cluster.nodes) - 1) // 2):

@@ -1,27 +1,26 @@
 """Checks whether a history of operations on one record is linearizable.
 
-The method is that of Wing and Gong ("Testing and verification for concurrent objects", 1993):
-find an order of the operations in which each takes effect between its call and its return, and
-each result is the one that the register would have given. Lowe's improvement ("Testing for
-linearizability", 2017) remembers the pairs (operations done, value) that were tried, so that
-none is tried twice. Only positive amounts are added.
+The algorithm is from Wing and Gong ("Testing and verification for concurrent objects", 1993). It
+searches for an order of the operations in which each takes effect between its call and its return,
+and each result matches a sequential register. Lowe's improvement ("Testing for linearizability",
+2017) memoizes the visited (applied operations, value) states, so that none is explored twice.
 
-An operation whose outcome is unknown has no return: it can take effect at any time after its
-call, or never.
+An operation with an unknown outcome has no return. It can take effect at any time after its call,
+or never.
 
-Four rules shorten the search; each only leaves out orders for which there is an equivalent one:
+Four rules prune the search, without losing any solution:
 
-- An operation that can come next, never changes anything and has the right result comes next.
-- An operation with unknown outcome is left out where it would change nothing.
-- Of two equal operations with unknown outcome, the one that was called first comes first.
-- If a result needs a value that no remaining operation can produce, this order fails.
+- If an eligible operation is read-only and has the correct result, it is applied next.
+- An operation with an unknown outcome is skipped at points where it would change nothing.
+- Identical operations with unknown outcomes are interchangeable, so only one of them is tried next.
+- A state is abandoned if a result requires a value that no remaining operation can produce.
 
-The value is a number, 0 at first. The operations::
+The register holds a number, which is initially 0. The operations are::
 
     read               result: the value
     write (new)        result: ignored
-    cas (old, new)     result: whether the value was old; if so it is new now
-    add (amount)       result: the value afterwards
+    cas (old, new)     result: whether the value was old, in which case it is now new
+    add (amount)       result: the value afterwards; the amount must be positive
 """
 
 from __future__ import annotations
@@ -34,10 +33,13 @@ NEVER = 1 << 62
 
 @dataclass(frozen=True)
 class Operation:
-    """One call. Times are any increasing numbers; equal times count as simultaneous.
+    """One operation on the register, with the times of its call and its return.
 
-    ``place`` is a guess of the operation's position in the order. The search tries it first, so a
-    right guess makes it short; a wrong one cannot make a wrong history right.
+    Times can be any increasing numbers, and equal times count as simultaneous.
+
+    ``place`` is a hint for the operation's position in the linearization. The search tries the
+    hinted order first, so a correct hint speeds it up. A wrong hint cannot make an invalid history
+    pass.
     """
 
     kind: str
@@ -55,7 +57,7 @@ class Operation:
 
 
 def apply_operation(value: int, operation: Operation) -> int | None:
-    """Return the value after the operation; None if ``value`` does not lead to its result."""
+    """Return the value after the operation, or None if its result contradicts ``value``."""
     known = operation.returned != NEVER
     arguments = operation.arguments
     result = operation.result
@@ -75,8 +77,7 @@ def apply_operation(value: int, operation: Operation) -> int | None:
 
 
 def find_violation(history: Sequence[Operation]) -> str | None:
-    """Return None if the history is linearizable; otherwise describe where the best order gets
-    stuck."""
+    """Return None if the history is linearizable, or else describe where the search got stuck."""
     operations = sorted(history, key=lambda o: (o.called, o.returned))
     needed = 0
     for index, operation in enumerate(operations):
@@ -101,7 +102,7 @@ def find_violation(history: Sequence[Operation]) -> str | None:
 
 
 def _steps(operations: Sequence[Operation], done: int, value: int) -> list[tuple[int, int]]:
-    """Return the possible next pairs (operations done, value), the most likely last."""
+    """Return the successor states as (applied operations, value), with the most likely last."""
     alike: set[tuple[str, tuple[int, ...]]] = set()
     steps = []
     for index in _next(operations, done):
@@ -120,16 +121,19 @@ def _steps(operations: Sequence[Operation], done: int, value: int) -> list[tuple
 
 
 def _is_read_only(operation: Operation) -> bool:
-    """Whether the operation changes nothing, at any place in the order. A write of the present
-    value does not count, because a later place may need it."""
+    """Return whether the operation leaves the value unchanged at any position in the order.
+
+    A write of the current value does not qualify, because it might be needed at a later position.
+    """
     return operation.kind == "read" or (operation.kind == "cas" and not operation.result)
 
 
 def _is_feasible(operations: Sequence[Operation], done: int, value: int) -> bool:
-    """Whether the remaining operations can still produce all values that results need."""
+    """Return whether the remaining operations can still produce every value that they observe."""
     wanted: set[int] = set()
     producible = {value}
-    spare = 0  # number of additions with unknown outcome
+    # The total amount of the additions whose outcome is unknown.
+    spare = 0
     for index in range(_first_remaining(done), len(operations)):
         if done >> index & 1:
             continue
@@ -160,15 +164,15 @@ def _is_feasible(operations: Sequence[Operation], done: int, value: int) -> bool
 
 
 def _first_remaining(done: int) -> int:
-    """Return the lowest bit that is not set."""
+    """Return the index of the lowest unset bit, which is the first unapplied operation."""
     return (~done & (done + 1)).bit_length() - 1
 
 
 def _next(operations: Sequence[Operation], done: int) -> list[int]:
-    """Return the operations that can take effect next: called before any remaining one has
-    returned.
+    """Return the indices of the operations that are eligible to take effect next.
 
-    They are in the order of their places, then of their returns, which is the most likely order.
+    An operation is eligible if it was called before any remaining operation returned. The indices
+    are sorted by position hint and then by return time, which is the most likely order.
     """
     first_return = NEVER
     candidates = []

@@ -1,4 +1,4 @@
-"""Runs a job in one loop, as the reference for its distributed runs."""
+"""Runs a job sequentially in the current process, as a reference for distributed runs."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ def sequential(
     sort: bool = False,
     sort_values: bool | Callable[[Any], Any] = False,
 ) -> dict[Any, Any]:
-    """Run a job in this process, in one loop.
+    """Run a job sequentially in the current process, and return its results.
 
     Args:
-        data: any input of ``startup``: items, a mapping, files, a data frame, a job or a dataset.
+        data: any input that ``startup`` accepts: items, a mapping, files, a data frame, a job or a
+            dataset.
         combine: if given, called once for each key. A correct combiner does not change the result.
         sort: whether to sort the results by key.
-        sort_values: whether reduce gets sorted values; or a function that returns their sort key.
+        sort_values: whether reduce receives sorted values, or a key function to sort them by.
 
     Raises:
-        InputError: the data cannot be read; the message names the file.
-        Exception: whatever the functions raise.
+        InputError: the data cannot be read. The message names the file.
+        Exception: any exception that the functions raise.
 
     >>> sequential(["a b", "b"], lambda n, line: [(w, 1) for w in line.split()],
     ...            lambda word, counts: sum(counts))
@@ -57,10 +58,11 @@ def run_loop(
     sort: bool = False,
     sort_values: bool | Callable[[Any], Any] = False,
 ) -> dict[Any, Any]:
-    """Map, group and reduce the records in this thread; see :func:`sequential`."""
+    """Map, group and reduce the records in the current thread. See :func:`sequential`."""
     function = as_reducer(reduce)
     if combine is reduce and isinstance(function, Reducer):
-        combine = None  # its result is not a value that it could reduce again
+        # A built-in reducer's final result is not a value that it could reduce again.
+        combine = None
     groups: dict[Any, list[Any]] = {}
     origin = None
     with providing_origins(lambda: origin), closing(BlockingCaller()) as caller:
@@ -77,7 +79,7 @@ def run_loop(
 
 
 def describe_difference(result: Mapping[Any, Any], expected: Mapping[Any, Any]) -> str:
-    """Describe the missing, surplus and wrong keys, with some of their names."""
+    """Summarise the missing, unexpected and wrong keys of a result, with a few examples."""
     absent = [key for key in expected if key not in result]
     surplus = [key for key in result if key not in expected]
     wrong = [key for key in expected if key in result and result[key] != expected[key]]

@@ -1,13 +1,13 @@
 """Runs a user's job on a simulated cluster, and checks its result.
 
-Hundreds of random fault schedules run each minute. The scheduler, the records of the ring, the
-takeovers and the code that runs tasks are those of a real node. The network, the clocks and the
-deaths of nodes are simulated (``testing/virtual_cluster/``): nothing waits, no process starts, and
-a seed repeats a run. The user's functions run in this process::
+The simulator runs hundreds of random fault schedules per minute. The scheduler, the DHT records,
+master takeover and task execution use the code of a real node. The network, the clocks and node
+crashes are simulated (``testing/virtual_cluster/``), so nothing sleeps, no process is started, and
+a seed reproduces a run. The user's functions run in the current process::
 
-    a plan from the seed ── masters die, nodes pause, messages are lost and doubled ──▶ the job
-                                                                                        │
-    one loop over the same data ──▶ the same results, the same counters? ◀──────────────┘
+    a plan from the seed ── masters die, nodes pause, messages are lost or duplicated ──▶ the job
+                                                                                          │
+    a sequential run on the same data ──▶ the same results, the same counters? ◀──────────┘
 """
 
 from __future__ import annotations
@@ -41,14 +41,15 @@ from map_reduce.util.blocking import call_and_wait
 
 
 class Simulated(NamedTuple):
-    """A job that gave the right result with every seed.
+    """The report of a :func:`simulate` call in which every seed produced the correct result.
 
     Attributes:
         result: the result of the job.
         runs: the number of seeds.
-        faults: deaths, pauses and partitions, in all runs together.
-        takeovers: how often a node began to take over from an unresponsive master.
-        attempts: number of attempts that began, including those that died with their nodes.
+        faults: the total number of crashes, pauses and network partitions in all runs.
+        takeovers: the number of times that a node started to take over from an unresponsive master.
+        attempts: the number of attempts that started, including any that were lost with their
+            nodes.
     """
 
     result: dict[Any, Any]
@@ -70,25 +71,26 @@ def simulate(
 ) -> Simulated:
     """Run a job once for each seed on a simulated cluster, and compare with :func:`sequential`.
 
-    A seed decides the number of nodes (three to six), the number of tasks, and the faults: masters
-    and other nodes die, nodes pause, pairs of nodes cannot reach each other, and messages are lost
-    or arrive twice.
+    A seed determines the number of nodes (three to six), the number of tasks, and the faults:
+    masters and other nodes crash, nodes pause, pairs of nodes cannot reach each other, and messages
+    are lost or duplicated.
 
     For example::
 
         run = simulate(["a b", "b"], maps.words, reducers.count, seeds=range(3))
 
     Args:
-        data: any input of ``startup``. It is read once, and has to fit in memory.
-        sort, sort_values: as for ``startup``; the order of results is compared, too.
-        seeds: the job runs once for each seed.
+        data: any input that ``startup`` accepts. It is read once, and must fit in memory.
+        sort, sort_values: the same as for ``startup``. With ``sort``, the order of the results is
+            also compared.
+        seeds: the random seeds. The job runs once for each.
 
     Raises:
-        AssertionError: with one of the seeds, the result or a counter differs (counters are only
-            compared without a combiner), or the job ended in another way. The message has the
-            faults, and how to run that seed again.
+        AssertionError: for one of the seeds, the result or a counter differs, or the job did not
+            succeed. Counters are only compared if there is no combiner. The message lists the
+            faults, and shows how to rerun that seed.
         FunctionError, InputTypeError: the functions or the data cannot be sent to nodes.
-        Exception: whatever the functions raise in the sequential run.
+        Exception: any exception that the functions raise in the sequential run.
     """
     if is_async(map):
         map = partial(call_and_wait, map)
@@ -107,7 +109,7 @@ def simulate(
 
 
 class _SimulatedJob:
-    """A user's job with its sequential result, ready to be run under any plan."""
+    """A user's job and its expected result, which can be run under any fault plan."""
 
     def __init__(
         self,
@@ -118,7 +120,7 @@ class _SimulatedJob:
         job = replace(job, map=recognise_map(data, job.map))
         records = list(read_records(data, keep=True))
         self._records = copy_records(records)
-        # Pickled before they run here, so that their state after the run is not sent.
+        # Pickle the functions before the sequential run, so that the nodes get their initial state.
         self._functions = pickle_functions_by_value(job)
         with counting() as counted:
             self.expected = run_loop(
@@ -160,8 +162,7 @@ class _SimulatedJob:
         return None
 
     def describe_failure(self, plan: JobPlan, violation: str) -> str:
-        """Describe the failure, the smallest set of faults that still causes it, and how to repeat
-        it."""
+        """Describe the failure, a minimal set of faults that causes it, and how to reproduce it."""
         lines = [f"seed {plan.seed}: {_without_rule_number(violation)}"]
         if (without_faults := self.run(plan.keeping(())).violation) is not None:
             lines.append(
@@ -184,5 +185,5 @@ class _SimulatedJob:
 
 
 def _without_rule_number(violation: str) -> str:
-    """Remove the number of the judge's rule from its message."""
+    """Remove the rule number, such as "J2: ", from the start of a violation message."""
     return re.sub(r"^J\d: ", "", violation)

@@ -27,26 +27,30 @@ from map_reduce.workers.interface import WorkerPool
 
 
 class SimulatedAttempt(msgspec.Struct):
-    """An attempt that has begun, for the judge."""
+    """The record of a started attempt, from which the rules of a run are checked."""
 
     attempt: AttemptId
     node: int
     began_s: float
     ended_s: float | None = None
     failed: bool = False
-    rejected_sources: bool = False  # map outputs that it had
-    bounds: bytes | None = None  # of the partitions, as sent to a map
-    again: bool = False  # as sent to a map
-    records: range = range(0)  # the records that a map kept in the end
-    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)  # beginnings and ends
+    # Whether the attempt failed because it could not use some of its map outputs.
+    rejected_sources: bool = False
+    # The partition bounds and the ``again`` flag that a map attempt was sent.
+    bounds: bytes | None = None
+    again: bool = False
+    # The records that a map attempt kept, after returning any others to the scheduler.
+    records: range = range(0)
+    # The start and end time of each call.
+    calls: list[tuple[float, float]] = msgspec.field(default_factory=list)
 
 
 class ObservedScheduler(JobScheduler):
-    """A scheduler that notes for the judge what it is told.
+    """A scheduler that records the events it receives, so that a run's rules can be checked.
 
     Attributes:
-        reported: the attempts whose ends have reached it.
-        written: the map attempts whose outputs it has written to the ledger.
+        reported: the attempts whose outcomes this scheduler has received.
+        written: the map attempts whose outputs it has committed to the ledger.
     """
 
     def __init__(self, spec: JobSpec, **settings: Any) -> None:
@@ -69,7 +73,7 @@ class ObservedScheduler(JobScheduler):
 
 @dataclass
 class SimulatedCluster:
-    """The state that all nodes of a run share: the job, and notes about it."""
+    """The state that all nodes of a simulated run share: the job, its blocks, and observations."""
 
     world: World
     work: SimulatedWork
@@ -79,14 +83,21 @@ class SimulatedCluster:
     runs: list[SimulatedAttempt] = field(default_factory=list)
     schedulers: list[ObservedScheduler] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    blocks: dict[str, bytes] = field(default_factory=dict)  # all blocks of the ring
-    on_store: Callable[[str], None] = lambda name: None  # called with the name of each new block
-    create_pool: Callable[..., WorkerPool] | None = None  # in place of ``SimulatedPool``
+    # The contents of all blocks in the ring, by name.
+    blocks: dict[str, bytes] = field(default_factory=dict)
+    # A hook that is called with the name of each new block.
+    on_store: Callable[[str], None] = lambda name: None
+    # An optional factory for worker pools, which replaces ``SimulatedPool``.
+    create_pool: Callable[..., WorkerPool] | None = None
     takeovers: int = 0
-    last_epoch: int = 0  # of any scheduler
-    heavy: bool = False  # attempts give back records that they have not begun
-    backups: bool = False  # slow tasks get a second attempt
-    allowance_s: float = 0.0  # that nodes add to their timeouts, because they run late
+    # The highest epoch that any scheduler has had.
+    last_epoch: int = 0
+    # Whether records are slow, so that attempts return unprocessed records to the scheduler.
+    heavy: bool = False
+    # Whether slow tasks get a backup attempt.
+    backups: bool = False
+    # The extra time that overloaded nodes add to their timeouts.
+    allowance_s: float = 0.0
 
     def scheduler(self, spec: JobSpec, **settings: Any) -> JobScheduler:
         scheduler = self.create_scheduler(spec, **settings)
@@ -100,12 +111,15 @@ class SimulatedCluster:
         return ObservedScheduler(spec, **settings)
 
     def members(self) -> tuple[Member, ...]:
-        """Return the members of the ring; all nodes agree on them."""
+        """Return the members of the ring. All simulated nodes share the same view."""
         return tuple(node.member for node in self.listed())
 
     def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]:
-        """As in ``RingAround``, like the next two. The first node owns every place, and no block
-        is ever lost."""
+        """Return the owners of a ring position. The first node owns every position.
+
+        This method, ``fetch_block`` and ``store_block`` implement ``RingServices``. No block is
+        ever lost.
+        """
         yield from ()
         return self.members()
 
@@ -119,7 +133,7 @@ class SimulatedCluster:
         return self.hold(name, data)
 
     def delete_stage_data(self, message: DeleteStageData) -> None:
-        """Delete all copies of the blocks at once, so that a message that comes too early shows."""
+        """Delete all copies of the blocks immediately, which exposes a premature delete message."""
         prefixes = tuple(names.stage_prefixes(message.job_id, message.shuffles, message.outputs))
         for name in [name for name in self.blocks if name.startswith(prefixes)]:
             del self.blocks[name]

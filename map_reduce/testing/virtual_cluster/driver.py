@@ -1,5 +1,7 @@
-"""Executes the effects of steps (``scheduling/effects.py``, ``dht/records/effects.py``) in virtual
-time."""
+"""Executes the effects of a simulated node's procedures in virtual time.
+
+The effects are defined in ``scheduling/effects.py`` and ``dht/records/effects.py``.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +40,14 @@ from map_reduce.testing.virtual_cluster.world import TIMEOUT_S, Host, RandomStre
 T = TypeVar("T")
 
 LOCK_POLL_S = 0.001
-"""Pause between two checks whether another process has released a lock."""
+"""Polling interval for a lock that another simulated process holds."""
 
 BACK_OFF_US = 5_000
 BACK_OFF_US_MAX = 500_000
 
 
 class RingServices(Protocol):
-    """What a driver needs of the ring: the owners of places, and blocks."""
+    """The ring operations that a driver needs: owner lookup and block storage."""
 
     def owners(self, place: Identifier) -> VirtualProcess[tuple[Member, ...]]: ...
 
@@ -55,10 +57,10 @@ class RingServices(Protocol):
 
 
 class VirtualDriver:
-    """The driver of one host; its processes end with the host.
+    """The effect driver of one simulated host. Its processes terminate with the host.
 
     Args:
-        timeout_s: limit for each request to replicas.
+        timeout_s: the timeout for each request to replicas.
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class VirtualDriver:
         self._host.world.begin(self._host, self.carry_out(steps))
 
     def finish(self, steps: Steps[T]) -> T:
-        """Run steps that yield no effect, because this call must not wait."""
+        """Run a procedure to completion synchronously. It must not yield any effect."""
         try:
             effect = next(steps)
         except StopIteration as end:
@@ -89,7 +91,7 @@ class VirtualDriver:
         raise AssertionError(f"{effect} would have to wait")
 
     def close(self) -> None:
-        """Do nothing: the node's processes end with it."""
+        """Do nothing, because simulated processes terminate with their node."""
 
     def carry_out(self, steps: Steps[T] | RecordSteps[T]) -> VirtualProcess[T]:
         return translated(steps, self._translate)
@@ -149,8 +151,10 @@ class VirtualDriver:
     def settle(
         self, procedure: RecordProcedure[T], within_s: float = float("inf")
     ) -> VirtualProcess[T]:
-        """Run a procedure of the proposer. When the time is over, no more nodes are asked, as in a
-        real node (``dht/records/service.py``)."""
+        """Run a proposer procedure with a deadline.
+
+        As in a real node (``dht/records/service.py``), no requests are sent after the deadline.
+        """
         until_s = self._host.world.now_s() + within_s
         return translated(procedure, partial(self._ask_replicas, until_s))
 

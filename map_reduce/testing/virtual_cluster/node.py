@@ -64,16 +64,16 @@ RESULT_TTL_S = 3600.0
 REPLICAS = 5
 
 ITEMS_MAX = 3
-"""The most items in a batch: few, so that even a small job has several batches."""
+"""Maximum number of items per batch. It is low so that even small jobs send several batches."""
 
 SENDERS_MAX = 3
 
 FETCH_TRIES = 4
-"""With an overloaded node. They stand for the time limit of a real fetch, which is much longer."""
+"""Number of tries to fetch from an overloaded node. This models a real fetch's longer timeout."""
 
 
 class SimulatedFetcher:
-    """Checks that the map outputs exist; here they have no bytes."""
+    """A fake input fetcher, which checks that map outputs exist but transfers no data."""
 
     def find_functions_file(self, job_id: str) -> None: ...
 
@@ -102,7 +102,7 @@ class SimulatedFetcher:
 
 
 class SimulatedDataFolder:
-    """What the jobs of a node keep over a restart: map outputs, and the log of attempts."""
+    """The job data that survives a node's restart: map outputs and the log of attempts."""
 
     def __init__(self) -> None:
         self.store = MemoryBlockStore()
@@ -123,19 +123,19 @@ class SimulatedDataFolder:
 
 
 class _Me(NamedTuple):
-    """The part of ``Peers`` that masters and attempts read."""
+    """A stub with the attributes of ``Peers`` that masters and the task runner read."""
 
     member: Member
     allowance_s: float = 0.0
 
 
 class SimulatedJobService:
-    """The masters and attempts of one host.
+    """The masters and the task runner of one simulated host.
 
     Args:
-        nodes: returns the nodes of the ring, as this host sees them.
-        blocks: the specifications that this host holds.
-        folder: that of the host's previous life, if any.
+        nodes: returns this host's view of the ring's nodes.
+        blocks: the job specifications that this host stores.
+        folder: the data folder of the host's previous incarnation, if any.
         fetcher: fetches the input of attempts.
     """
 
@@ -196,7 +196,7 @@ class SimulatedJobService:
             host.world.begin(host, self._repeat(work, first_s))
 
     def handle(self, message: Any) -> Message | None:
-        """Answer a request about jobs or map outputs; return None for others."""
+        """Handle a request about jobs or map outputs. Return None for any other request."""
         if isinstance(message, DeleteStageData):
             self._cluster.delete_stage_data(message)
         if (answer := self._answers.get(type(message))) is not None:
@@ -219,7 +219,7 @@ class SimulatedJobService:
 
     @property
     def over(self) -> bool:
-        """Whether this node knows that the job has ended."""
+        """Whether this node knows that the job has finished."""
         return self._has_ended or self._epoch() == OVER
 
     @property
@@ -239,10 +239,10 @@ class SimulatedJobService:
 
 
 class SimulatedNode(Host):
-    """A node with a replica of records and with jobs. Its ring is not simulated.
+    """A simulated node that stores record replicas and runs jobs. Chord itself is not simulated.
 
     Args:
-        before: the node's previous life, whose disk it has.
+        before: the node's previous incarnation, whose disk it inherits.
     """
 
     def __init__(
@@ -275,8 +275,10 @@ class SimulatedNode(Host):
 
 
 class SimulatedBatchSender:
-    """Sends the orders and reports of one life of a node in batches, as ``dht/transport/peers.py``
-    does. Its processes end with the node."""
+    """Sends a simulated node's orders or reports in batches, like ``dht/transport/peers.py``.
+
+    Its processes terminate with the node.
+    """
 
     def __init__(self, host: Host, envelope: Callable[[tuple[Any, ...]], Message]) -> None:
         self._host = host
@@ -299,7 +301,7 @@ class SimulatedBatchSender:
         return self._outbox.withdraw(peer, key)
 
     def close(self) -> None:
-        """Do nothing: the node's processes end with it."""
+        """Do nothing, because simulated processes terminate with their node."""
 
     def _send(self) -> VirtualProcess[None]:
         while (batch := self._outbox.take()) is not None:

@@ -1,11 +1,11 @@
-"""Draws the faults of a simulated run from a seed.
+"""Generates the fault plan of a simulated run from a random seed.
 
-A plan is a list of faults and other events from outside. So a plan that fails can be made smaller
-by leaving some out, and a command line can name the remaining ones by their numbers.
+A plan is a list of faults and other external events. A failing plan can therefore be shrunk by
+removing events, and a command line can select the remaining ones by index.
 
-The faults of a job's run are drawn from its seed. With a seed divisible by 3, only masters die:
-then only work that was lost with them can run again. Other seeds also have pauses, partitions, lost
-and doubled messages, and nodes that die and return as new ones.
+If the seed is divisible by 3, the only faults are master crashes, so only work that was lost with a
+master may be repeated. Other seeds also have pauses, network partitions, lost and duplicated
+messages, and nodes that crash and return as new members.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ RUNS_MAX = 400
 CENTISECOND_US = SECOND_US // 100
 
 FAULTS_END_S = 9
-"""After this many seconds all faults are over, except those that follow a stage."""
+"""Time by which the last fault has started, except for faults that are timed from a stage."""
 
 
 @dataclass(frozen=True)
 class PlanEvent:
-    """One event. ``nodes`` are numbers of nodes; the kind says what each is for."""
+    """A scheduled event. ``nodes`` holds node numbers, whose roles depend on ``kind``."""
 
     at_us: int
     kind: str
@@ -45,27 +45,28 @@ class PlanEvent:
 
 
 class EventPlan:
-    """Base of plans: dataclasses with ``acts`` in the order of time."""
+    """Base class of plans, which are dataclasses with their events in ``acts``, sorted by time."""
 
     acts: tuple[Any, ...]
 
     def keeping(self: P, numbers: Iterable[int]) -> P:
-        """Return the plan with only the acts at these positions."""
+        """Return a copy of the plan that has only the events at the given indices."""
         acts = tuple(self.acts[i] for i in sorted(set(numbers)))
         return replace(self, acts=acts)  # type: ignore[type-var]
 
 
 def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
-    """Find a smallest plan that still fails, by leaving out acts (Zeller's ddmin).
+    """Find a minimal failing subset of a plan's events, with Zeller's ddmin algorithm.
 
-    Without some of its faults, a plan draws other delays for the network, so it can fail in another
-    way than the first. Any failure counts.
+    Removing faults changes the random network delays, so a smaller plan can fail in a different way
+    than the original. Any failure counts.
 
     Args:
-        fails: returns whether the plan with only these faults fails; with all of them it does.
+        fails: returns whether the plan fails with only the given events. The full plan must fail.
 
     Returns:
-        Numbers of faults, none of which can be left out alone, unless the runs are used up.
+        The indices of the remaining events. No single one can be removed, unless the search stopped
+        at ``RUNS_MAX`` runs.
     """
     kept = list(range(acts))
     parts = 2
@@ -88,12 +89,20 @@ def shrink(acts: int, fails: Callable[[list[int]], bool]) -> list[int]:
 
 @dataclass(frozen=True)
 class JobFault(PlanEvent):
-    """A fault: crash, vanish (its machine crashes too), pause, cut (off another node), cancel, or
-    restart (a crash, after which the node returns with its disk).
+    """A fault in a simulated job.
 
-    With "cancel" the node is asked to cancel the job. Node -1 is the master. With a ``stage``, the
-    time counts from the moment when a master first begins to write the end of that stage.
-    Only ``simulation/jobs/`` has cancellations, restarts and stages.
+    The kinds are:
+
+    - crash: the node's process dies;
+    - vanish: the node's machine dies too;
+    - pause: the node freezes;
+    - cut: the link between two nodes fails;
+    - cancel: the node receives a request to cancel the job;
+    - restart: the node crashes, and then returns with its disk.
+
+    Node -1 stands for the current master. If ``stage`` is set, the time is relative to the moment
+    when a master first starts to commit that stage's completion. Only ``simulation/jobs/`` uses
+    cancellations, restarts and stages.
     """
 
     stage: int = 0
@@ -107,36 +116,43 @@ class JobFault(PlanEvent):
 
 @dataclass(frozen=True)
 class JobPlan(EventPlan):
-    """The plan of a run; other random choices are drawn during the run."""
+    """The cluster size and faults of a simulated job. Other random choices are made at run time."""
 
     seed: int
-    calm: bool  # only masters die, and nothing else happens
+    # Whether master crashes are the only faults.
+    calm: bool
     nodes: int
     slots: int
     splits: int
-    submitted: bool  # whether the job is submitted to its owner; else a holder begins it
+    # Whether the job is submitted to its owner. If not, a node that holds its specification starts
+    # it.
+    submitted: bool
     loss: float
     doubling: float
     acts: tuple[JobFault, ...]
-    mixed: bool = False  # the first outputs of some maps are useless to reduce
-    heavy: bool = False  # map attempts give back records that they have not begun
-    step_s_max: float = 0.0  # the longest time that any step of a node waits for a processor
-    allowance_s: float = 0.0  # that nodes add to their timeouts, because they notice this
+    # Whether reduce tasks reject the first outputs of some map tasks.
+    mixed: bool = False
+    # Whether map attempts return unprocessed records to the scheduler.
+    heavy: bool = False
+    # The maximum time that a node's step waits for a CPU, which simulates overload.
+    step_s_max: float = 0.0
+    # The extra time that nodes add to their timeouts when they detect the overload.
+    allowance_s: float = 0.0
 
 
 def draw_plan(seed: int) -> JobPlan:
-    """Return the plan of a seed."""
+    """Generate the fault plan for a seed."""
     draws = RandomStream(seed, "job plan")
     calm = seed % 3 == 0
     nodes = draws.one_of((3, 5, 5, 5, 6))
     splits = draws.one_of((1, 2, 4, 7, 12, 20))
-    deaths = (min(nodes, 5) - 1) // 2  # of members of records, which are not replaced here
+    # A majority of each record's members must survive, because they are not replaced here.
+    deaths = (min(nodes, 5) - 1) // 2
     acts: list[JobFault] = []
     machines = RandomStream(seed, "job machines")
     for number in range(draws.within(0, deaths)):
-        at_us = (
-            3 * SECOND_US * number + draws.within(0, 250) * CENTISECOND_US
-        )  # mostly while it runs
+        # Time the crashes so that most of them happen while the job is running.
+        at_us = 3 * SECOND_US * number + draws.within(0, 250) * CENTISECOND_US
         node = -1 if calm or draws.chance(0.6) else draws.below(nodes)
         acts.append(JobFault(at_us, machines.one_of(("crash", "vanish")), (node,)))
     if not calm:

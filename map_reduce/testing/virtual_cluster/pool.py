@@ -28,13 +28,13 @@ from map_reduce.workers.interface import Assignment, OutputData, matches
 WORK_MS = (40, 900)
 
 SHARE_MS = (20, 200)
-"""With heavy records, an attempt gives back its remaining records after this time."""
+"""Range of delays after which an attempt with slow records returns its unprocessed records."""
 
 RECORD_S = 0.05
 
 
 class SimulatedPool:
-    """The ``WorkerPool`` for one life of a node. The run decides what attempts do."""
+    """A fake ``WorkerPool`` for one incarnation of a node. ``SimulatedWork`` computes outcomes."""
 
     def __init__(
         self, cluster: SimulatedCluster, node: Host, draws: RandomStream, slots: int
@@ -66,7 +66,7 @@ class SimulatedPool:
         return len(self._waiting) < len(waiting)
 
     def forget_outputs(self, prefixes: Sequence[str]) -> None:
-        """Do nothing: the node keeps the outputs."""
+        """Do nothing, because the simulated node stores the outputs, and not its pool."""
 
     def running(self) -> tuple[Running, ...]:
         return tuple(Running(attempt, 0, 0) for attempt in self._running)
@@ -75,7 +75,7 @@ class SimulatedPool:
         return len(self._running) + len(self._waiting)
 
     def close(self) -> None:
-        """Do nothing: running attempts end with the node."""
+        """Do nothing, because running attempts terminate with their node."""
 
     def _fill_slots(self) -> None:
         while self._waiting and len(self._running) < self.slots:
@@ -96,7 +96,8 @@ class SimulatedPool:
             outcome = msgspec.structs.replace(outcome, rest=rest)
             output = b"" if outcome.kept is None else None
         yield Sleep(self._draws.within(*WORK_MS) / 1000)
-        if self._running.get(run.attempt) is run:  # otherwise it was stopped
+        # An attempt that was stopped in the meantime reports nothing.
+        if self._running.get(run.attempt) is run:
             del self._running[run.attempt]
             run.ended_s, run.failed = self._cluster.world.now_s(), isinstance(outcome, Failed)
             run.rejected_sources = isinstance(outcome, Failed) and bool(outcome.lost_sources)
@@ -106,14 +107,17 @@ class SimulatedPool:
     def _compute(
         self, assignment: Assignment, order: StartAttempt, run: SimulatedAttempt
     ) -> VirtualProcess[Outcome]:
-        """Take no time. The calls of pipelines do (``simulation/jobs/calls.py``)."""
+        """Compute the attempt's outcome in zero virtual time.
+
+        ``simulation/jobs/calls.py`` simulates the duration of a pipeline's calls.
+        """
         yield from ()
         return self._cluster.work.outcome(order, self._node.number)
 
     def _share(
         self, assignment: Assignment, run: SimulatedAttempt
     ) -> VirtualProcess[tuple[StartAttempt, Rest | None]]:
-        """Return the work of the attempt, perhaps after it has given back some records."""
+        """Randomly return part of the work to the scheduler, and return the order that remains."""
         order = assignment.order
         rest = None
         work = order.work
@@ -125,7 +129,8 @@ class SimulatedPool:
         if self._cluster.heavy and not isinstance(work, MapWork) and self._draws.chance(0.5):
             yield Sleep(self._draws.within(*SHARE_MS) / 1000)
             if self._running.get(run.attempt) is run:
-                assignment.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))  # slow keys
+                # A Rest that starts at 0 reports that the attempt's keys are slow to reduce.
+                assignment.gave_back(Rest(0, 0, 0, RECORD_S, 0.0))
         if not isinstance(work, MapWork | WholeWork):
             return order, None
         if isinstance(work, WholeWork):
@@ -148,7 +153,8 @@ class SimulatedPool:
                 rest = msgspec.structs.replace(
                     rest,
                     record_s=SHARED_S_MIN,
-                    expected=self._draws.within(known, 2 * total),  # too few, or too many
+                    # The estimate can be too low or too high.
+                    expected=self._draws.within(known, 2 * total),
                     is_for_idle_slots=self._draws.chance(0.7),
                 )
             run.records = range(mapping.first, at)

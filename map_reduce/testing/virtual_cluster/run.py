@@ -1,19 +1,21 @@
-"""Runs one job under one plan of faults, and judges the outcome.
+"""Runs one simulated job under one fault plan, and checks the outcome.
 
 A :class:`JobRun` checks these rules, and ``simulation/jobs/run.py`` adds J1 and J7:
 
-J2  The result is right: it has each piece of map output once, in the order of the splits. The
-    result of a user's job equals that of the sequential run.
-J3  The job ends at most ``JOB_END_S_MAX`` after the last fault is over; a pipeline has this
-    time for each stage. On overloaded nodes it has more time, and few takeovers.
-J4  If only masters die, and no node is asked to cancel the job: records are mapped again only if
-    their output or attempt was lost with its node or for reduce attempts that cannot use sums: once
-    for each master that has started such an attempt. A master that has adopted one can also map
-    again, if it gets that attempt's report and the ledger has no output that was made again.
-    (Cancelling stops attempts, even if the master dies before it has written that down.)
-J5  All nodes learn that the job has ended.
-J6  Each map attempt, of any master, gets the bounds of the specification, so that all attempts of a
-    sorting job agree on the partition of each key.
+J2  The result is correct: it contains each part of the map output exactly once, in split order. The
+    result of a user's job equals the result of a sequential run.
+J3  The job finishes within ``JOB_END_S_MAX`` after the last fault. A pipeline gets this time for
+    each stage. On overloaded nodes, the job gets more time, and must have few takeovers.
+J4  If master crashes are the only faults, and the job is not cancelled, records are mapped again
+    only in these cases:
+    - Their output or attempt was lost with its node.
+    - A reduce attempt cannot use pre-summed outputs. This allows one repeat for each master that
+      started such an attempt. A master that adopted such an attempt can also repeat the map, if it
+      receives the attempt's report and the ledger has no recomputed output.
+    Cancellation is excluded because it stops attempts even if the master dies before recording it.
+J5  All nodes learn that the job has finished.
+J6  Every map attempt, under any master, receives the bounds from the specification, so that all
+    attempts of a sorting job agree on each key's partition.
 """
 
 from __future__ import annotations
@@ -46,28 +48,31 @@ from map_reduce.testing.virtual_cluster.world import (
 JOB_END_S_MAX = 60.0
 
 SLOW_STEPS_MAX = 1000
-"""On overloaded nodes, a stage can take this many of the slowest steps longer."""
+"""Extra time per stage on overloaded nodes, as a multiple of the longest wait for a CPU."""
 
 LATENCY_US = (1_000, 30_000)
 
 NOTICED_S = 1.5
-"""After this time the other nodes' lists no longer contain a dead node."""
+"""Delay until a dead node disappears from the other nodes' member lists."""
 
 
 class JobVerdict(NamedTuple):
-    """The outcome of a run."""
+    """The result of checking a simulated run, with its statistics and trace."""
 
     violation: str | None
     events: int
-    seconds: float  # in virtual time
+    # The duration of the run, in virtual time.
+    seconds: float
     takeovers: int
     attempts: int
-    digest: str  # of the trace
-    lines: tuple[str, ...] = ()  # of a readable trace
+    # A hash of the run's trace.
+    digest: str
+    # The human-readable trace, if it was requested.
+    lines: tuple[str, ...] = ()
 
 
 class JobRun:
-    """One run of a job under a plan."""
+    """One simulated run of a job under a fault plan."""
 
     cluster_type: type[SimulatedCluster] = SimulatedCluster
 
@@ -102,7 +107,8 @@ class JobRun:
         for node in self.nodes:
             self.world.place(node)
         self.gone_s: dict[int, float] = {}
-        self.judged = False  # after this there are no more faults
+        # Set when the final checks start. No faults are injected after that.
+        self.judged = False
         members = tuple(node.replica for node in self.nodes[:5])
         self.cluster.birth = birth = Birth(b"about", b"nonce", members)
         self.cluster.spec = work.spec(birth, plan)
@@ -113,7 +119,7 @@ class JobRun:
             node.masters.watcher.changed(birth.name)
 
     def listed(self) -> tuple[NodeSlots, ...]:
-        """Return the nodes, as all nodes see them: dead ones disappear after a while."""
+        """Return the member list that all nodes see. Dead nodes remain in it for ``NOTICED_S``."""
         return tuple(
             NodeSlots(node.member, self.plan.slots)
             for node in self.nodes
@@ -200,7 +206,7 @@ class JobRun:
         return None
 
     def _ending(self) -> JobEnd | None:
-        """Return the end of the job, as its record shows it to a new reader."""
+        """Read the job's outcome from its DHT record. Return None if there is no outcome yet."""
         endings: list[JobEnd | None] = []
         node = next(node for node in self.nodes if node.up)
         assert self.cluster.birth is not None
@@ -224,7 +230,7 @@ class JobRun:
         return msgspec.structs.replace(ending, parts=parts, parts_ref=None)
 
     def _with_bytes(self, part: OutputPart) -> OutputPart:
-        """Return the part with its bytes, if they are in a block of the ring."""
+        """Return the result part with its data inlined, if the data is stored in a block."""
         if part.ref is None or part.ref.name not in self.cluster.blocks:
             return part
         data = self.cluster.blocks[part.ref.name]
@@ -251,8 +257,11 @@ class JobRun:
         return None
 
     def _epochs_that_may_remap(self, attempts: list[SimulatedAttempt]) -> set[int]:
-        """Return the epochs of the masters that rightly made one of a record's attempts, because an
-        adopted reduce attempt rejected an output that the ledger still had."""
+        """Return the epochs of the masters that had a valid reason to repeat one of these attempts.
+
+        The reason is that an adopted reduce attempt rejected an output that was still in the
+        ledger.
+        """
         repeats = [run.attempt for run in attempts if run.again]
         if not repeats:
             return set()

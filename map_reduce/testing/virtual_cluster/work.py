@@ -41,27 +41,27 @@ from map_reduce.testing.virtual_cluster.plan import JobPlan
 
 
 class SimulatedWork(Protocol):
-    """The work of one job in one run."""
+    """The workload of a simulated job: its specification, its outcomes and its result check."""
 
     blocks: dict[str, bytes]
-    """All blocks of the ring, which attempts read and write."""
+    """The contents of all blocks in the ring, by name. Attempts read and write them."""
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
-        """Return the specification to submit."""
+        """Return the job specification to submit."""
 
     def records(self, split: Split) -> int:
-        """Return how many records of a split other attempts can take over; 0 if it cannot be
-        divided."""
+        """Return the number of records in a split, or 0 if it cannot be divided among attempts."""
 
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
-        """Return the outcome of an attempt whose map outputs are available."""
+        """Compute the outcome of an attempt. The map outputs that it reads must be available."""
 
     def wrong(self, ending: JobEnd) -> str | None:
-        """Return what is wrong with the result of a finished job, or None."""
+        """Return a description of the error in a finished job's result, or None if it is
+        correct."""
 
 
 def make_job_spec(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSpec:
-    """Return a specification of a job with these splits and without functions."""
+    """Return a job specification with the given splits and no functions."""
     return JobSpec(
         job_id=birth.name,
         birth=birth.encode(),
@@ -79,16 +79,19 @@ def make_job_spec(birth: Birth, plan: JobPlan, splits: Sequence[Split]) -> JobSp
 
 
 class UserWork:
-    """Runs a user's functions with the code of worker processes, in this process and in no virtual
-    time. Each node loads its own copy of the functions, as its worker processes would, so nodes do
-    not share what a function stores in its globals.
+    """A workload that runs a user's functions through the real worker code.
+
+    The functions run in the current process, and take no virtual time. Like real workers, each node
+    loads its own copy of the functions, so nodes do not share global state.
 
     Args:
         load: unpickles a new copy of the functions, as the fields of ``JobFunctions``.
-        cut: returns the input, in about this many splits.
-        judge: returns what is wrong with the results (pickled parts, in order) and the counters.
-        folder: an empty folder for the files of attempts.
-        create_gauge: returns what decides when an attempt spills; None: the machine's memory does.
+        cut: divides the input into approximately the given number of splits.
+        judge: checks the results (pickled parts, in order) and the counters. It returns a
+            description of the error, or None.
+        folder: an empty folder for the attempts' files.
+        create_gauge: creates the gauge that decides when an attempt spills. If None, spilling
+            depends on the machine's memory.
     """
 
     def __init__(
@@ -149,7 +152,7 @@ class UserWork:
         return self._folder / str(next(self._numbers))
 
     def _store(self, attempt: AttemptId, part: OutputPart, path: Path | None) -> OutputPart:
-        """Move a part that was written to a file into a block."""
+        """Move a result part from its file into a block, if it was written to a file."""
         if part.ref is None or path is None:
             return part
         name = names.result(attempt)
@@ -158,7 +161,8 @@ class UserWork:
         return replace(part, ref=replace(part.ref, name=name))
 
     def _local(self, order: StartAttempt) -> LocalInput:
-        """Return the files with an attempt's input. A user's job has its items in the order."""
+        """Return an attempt's local input files. Map attempts have none, as their items are
+        inline."""
         work = order.work
         if isinstance(work, ReduceWork):
             sources = (

@@ -1,27 +1,29 @@
-"""Simulate hosts on a network, in virtual time: the world of all simulators.
+"""Simulates hosts on a network in virtual time. All simulators are built on this module.
 
-**Time.** A step of a process, or the handling of one message, is atomic and takes no time, though
-in an overloaded world it first waits for a processor. All events wait in one queue, ordered by time
-and then by age, so a run depends only on its seed.
+**Time.** A step of a process, or the handling of one message, is atomic and takes no time. In an
+overloaded world, it first waits for a CPU. All events are in one queue, ordered by time and then by
+insertion, so a run depends only on its seed.
 
-**Randomness.** Each purpose (workload, faults, network, a node) has its own stream, so that
-removing one fault from a plan does not change the other draws. Only ``Random.random`` is used,
-because its sequence is the same on every version of Python.
+**Randomness.** Each purpose (workload, faults, network, a node) has its own random stream, so that
+removing one fault from a plan does not affect the other streams. Only ``Random.random`` is used,
+because its sequence is the same in every Python version.
 
-**The network** decides for each message when it arrives, how often, or never. Each message has its
-own delay, so messages can overtake each other.
+**The network** decides when each message is delivered, and whether it is lost or duplicated. Each
+message has its own delay, so messages can be reordered.
 
-**Hosts.** A host is one life of a node's process, or a client. Its work is written as *processes*:
-generators that yield an effect, and are sent the result or thrown a ClusterError::
+**Hosts.** A host is one incarnation of a node, or a client. Its work is written as *processes*,
+which are generators. A process yields an effect, and is resumed with the result or with a
+ClusterError::
 
-    Ask        ask one node; an error if it has ended or does not answer
-    AskAll     ask several nodes at once; the replies that arrived in time, by peer
+    Ask        send a request to one node; fails if the node is down or does not respond
+    AskAll     send requests to several nodes concurrently; returns the timely replies, by peer
     Sleep      let time pass
 
-These are the effects of ``dht/transport/effects.py``. ``translated`` makes a process of steps that
-yield other effects too: a driver, such as that of ``driver.py``, replaces them by these three. A
-process ends with its host; while the host is paused, all its events wait. This module does not know
-what the hosts run: a ring, blocks, records or jobs.
+These effects are defined in ``dht/transport/effects.py``. If a procedure also yields other effects,
+``translated`` turns it into a process, with a driver (such as ``driver.py``) that implements them
+in terms of these three. A process terminates with its host, and all its events are delayed while
+the host is paused. This module knows nothing about the protocols that the hosts run, such as the
+ring, blocks, records or jobs.
 """
 
 from __future__ import annotations
@@ -63,21 +65,21 @@ class RandomStream:
     def __init__(self, seed: int, purpose: str) -> None:
         digest = hashlib.sha256(f"{seed}/{purpose}".encode()).digest()
         self.uniform = Random(int.from_bytes(digest, "big")).random
-        """Return a number from 0 to below 1."""
+        """Return a random float in the range [0, 1)."""
 
     def chance(self, probability: float) -> bool:
         return self.uniform() < probability
 
     def below(self, bound: int) -> int:
-        """Return a whole number from 0 to bound - 1."""
+        """Return a random integer from 0 to ``bound - 1``."""
         return int(self.uniform() * bound)
 
     def within(self, low: int, high: int) -> int:
-        """Return a whole number from low to high, both included."""
+        """Return a random integer from ``low`` to ``high``, inclusive."""
         return low + int(self.uniform() * (high - low + 1))
 
     def heavy_tailed(self, low: int, high: int) -> int:
-        """Return a number from low to high; half of them are in the lowest tenth."""
+        """Return a random integer from ``low`` to ``high``. About half are in the lowest tenth."""
         reach = self.uniform() * self.uniform() * self.uniform()
         return low + int(reach * (high - low))
 
@@ -86,7 +88,7 @@ class RandomStream:
 
 
 class EventOwner(Protocol):
-    """The process to which an event belongs: its events end with it, and wait while it is
+    """The owner of events. They are dropped if the owner is down, and delayed while it is
     paused."""
 
     up: bool
@@ -113,13 +115,16 @@ class VirtualTime:
         action: Callable[..., object],
         *arguments: Any,
     ) -> None:
-        """Call the action after the delay. If it belongs to a process, skip it if that has ended,
-        and delay it while that is paused."""
+        """Schedule a call of ``action`` after ``delay_us``.
+
+        If there is an ``owner``, the call is dropped if the owner is down, and delayed while it is
+        paused.
+        """
         entry = (self.now_us + delay_us, next(self._age), owner, action, arguments)
         heapq.heappush(self._queue, entry)
 
     def after(self, seconds: float, action: Callable[..., object], *arguments: Any) -> None:
-        """Call the action after the delay, whichever processes are up."""
+        """Schedule a call of ``action`` after ``seconds``, regardless of which hosts are up."""
         self.at(int(seconds * SECOND_US), None, action, *arguments)
 
     def run_until(self, end_us: int) -> None:
@@ -127,7 +132,7 @@ class VirtualTime:
         self.now_us = end_us
 
     def run(self, end_us: float = float("inf"), done: Callable[[], bool] | None = None) -> None:
-        """Run events until none is left before ``end_us``, or until ``done`` returns true."""
+        """Run the queued events up to ``end_us``, or until ``done`` returns true."""
         queue = self._queue
         while queue and queue[0][0] <= end_us and not (done and done()):
             at_us, _, owner, action, arguments = heapq.heappop(queue)
@@ -155,12 +160,13 @@ def silenced_log() -> Iterator[None]:
 
 
 class Network:
-    """The connections between numbered nodes. Clients have number -1 and are never cut off.
-    Messages of a node to itself arrive at once.
+    """A simulated network between numbered nodes, with delays, loss, duplication and partitions.
+
+    Clients have number -1 and are never partitioned. A node's messages to itself have no delay.
 
     Args:
-        delay_us: range of a message's delay.
-        loss, doubling: probability that a message is lost, or arrives twice.
+        delay_us: the minimum and maximum delay of a message.
+        loss, doubling: the probabilities that a message is lost, and that it is duplicated.
     """
 
     def __init__(
@@ -180,22 +186,23 @@ class Network:
         self._cut_links: list[tuple[int, int]] = []
 
     def part(self, first: int, other: int) -> None:
-        """Cut the connection between two nodes, in both directions."""
+        """Break the link between two nodes, in both directions."""
         self._cut_links += [(first, other), (other, first)]
 
     def join(self, first: int, other: int) -> None:
-        """Undo :meth:`part`; does nothing if the connection works again."""
+        """Restore the link that :meth:`part` broke. Do nothing if the link already works."""
         self._cut_links = [
             pair for pair in self._cut_links if pair not in ((first, other), (other, first))
         ]
 
     def heal(self) -> None:
-        """From now on every message arrives, once."""
+        """Remove all network faults, so that every later message is delivered exactly once."""
         self._cut_links.clear()
         self._loss = self._doubling = 0.0
 
     def draw_delays(self, sender: int, receiver: int) -> tuple[int, ...]:
-        """Return the delays, in microseconds, after which copies of a message arrive."""
+        """Return a delay in microseconds for each delivered copy of a message (none if it is
+        lost)."""
         if sender == receiver:
             return (0,)
         if self._cut_links and (sender, receiver) in self._cut_links:
@@ -213,10 +220,12 @@ ResultCallback = Callable[[Any, ClusterError | None], None]
 
 
 class Host:
-    """One life of a node's process, or a client. Clients have number -1, and get no requests.
+    """One incarnation of a simulated node, or a client.
+
+    Clients have number -1, and receive no requests.
 
     Args:
-        sender: the member that its requests come from.
+        sender: the member that appears as the sender of this host's requests.
     """
 
     def __init__(self, world: World, number: int = -1, sender: Member | None = None) -> None:
@@ -224,24 +233,25 @@ class Host:
         self.number = number
         self.sender = sender
         self.up = True
-        self.vanished = False  # its machine is gone too: connections are not even refused
+        # Whether the machine is down too, so that connections time out instead of being refused.
+        self.vanished = False
         self.paused_until_us = 0
 
     def run(self, process: VirtualProcess[T], callback: ResultCallback) -> None:
-        """Start a process now; ``callback`` gets its result or its error."""
+        """Start a process immediately, and pass its result or error to ``callback``."""
         self.world.resume(self, _with_callback(process, callback))
 
     def handle(
         self, message: Message, sender: Member | None
     ) -> Message | VirtualProcess[Any] | None:
-        """Return the answer, or a process that returns it later; None for no answer."""
+        """Handle a request. Return the response, a process that produces it later, or None."""
         raise AssertionError(f"host {self.number} is not asked {message}")
 
     def stepped(self, message: object) -> None:
-        """Called after each step, with the message that caused it, if the world is watched."""
+        """A hook that runs after each step if ``World.watched`` is set, with the step's message."""
 
     def pause(self, duration_us: int) -> None:
-        """Pause the host: its messages and processes wait."""
+        """Pause the host, which delays its incoming messages and its processes."""
         self.paused_until_us = max(self.paused_until_us, self.world.now_us + duration_us)
 
 
@@ -255,7 +265,7 @@ def _with_callback(process: VirtualProcess[T], callback: ResultCallback) -> Virt
 
 
 class TrafficObserver(Protocol):
-    """Counts messages."""
+    """An observer of all simulated requests and replies, for counting traffic."""
 
     def request(self, sender: Member | None, message: Message) -> None: ...
 
@@ -263,7 +273,7 @@ class TrafficObserver(Protocol):
 
 
 class OpenRequest:
-    """A request that a process waits for. ``replies``: those so far, of several nodes."""
+    """A pending request. For an ``AskAll``, ``replies`` holds the replies received so far."""
 
     __slots__ = ("ask", "enough", "host", "missing", "open", "peer", "process", "replies")
 
@@ -279,12 +289,13 @@ class OpenRequest:
 
 
 class World(VirtualTime):
-    """Delivers the messages between hosts, and resumes their processes.
+    """Delivers messages between simulated hosts, and resumes their processes.
 
     Args:
-        addresses: the nodes' addresses, in the order of their numbers.
-        timeout_s: limit for an Ask.
-        overload: returns how many microseconds a step waits for a processor; None if none waits.
+        addresses: the nodes' addresses, indexed by node number.
+        timeout_s: the timeout for an ``Ask``.
+        overload: returns the number of microseconds that a step waits for a CPU. If None, steps do
+            not wait.
     """
 
     def __init__(
@@ -306,18 +317,19 @@ class World(VirtualTime):
         """Whether hosts are notified of every step (:meth:`Host.stepped`)."""
         self.follows: type[Message] | None = None
         self.replies_in_flight: dict[int, tuple[OpenRequest, Message]] = {}
-        """Replies of the type ``follows``, until they arrive."""
+        """The undelivered replies whose type is ``follows``."""
         self._hosts: list[Host | None] = [None] * len(addresses)
         self._number = {address: number for number, address in enumerate(addresses)}
         self._timeout_us = int(timeout_s * SECOND_US)
-        self._timeouts: deque[tuple[int, int, OpenRequest]] = deque()  # of Asks, in order
+        # The pending timeouts of ``Ask`` requests, earliest first.
+        self._timeouts: deque[tuple[int, int, OpenRequest]] = deque()
 
     def place(self, host: Host) -> None:
-        """Put a host at the address of its number."""
+        """Register a host at the address that corresponds to its number."""
         self._hosts[host.number] = host
 
     def host(self, number: int) -> Host | None:
-        """Return the host of that number, if it is up."""
+        """Return the host with the given number, or None if it is down."""
         host = self._hosts[number]
         return host if host is not None and host.up else None
 
@@ -328,7 +340,7 @@ class World(VirtualTime):
         return self._number[address]
 
     def begin(self, host: Host, process: VirtualProcess[Any]) -> None:
-        """Start a process after the current step."""
+        """Schedule a process to start after the current step."""
         self._step_after(0, host, self.resume, host, process)
 
     def _step_after(
@@ -337,7 +349,7 @@ class World(VirtualTime):
         self.at(delay_us + (self.overload() if self.overload else 0), host, step, *arguments)
 
     def resume(self, host: Host, process: VirtualProcess[Any], answer: object = None) -> None:
-        """Run a process until its next request."""
+        """Run a process until it yields its next effect, and start that effect."""
         try:
             if isinstance(answer, ClusterError):
                 effect = process.throw(answer)
@@ -458,11 +470,11 @@ class World(VirtualTime):
         self.resume(request.host, request.process, answer)
 
     def _start_timeout(self, request: OpenRequest) -> None:
-        """Start the timeout of an Ask.
+        """Start the timeout of an ``Ask``.
 
-        Nearly all are answered long before, and all timeouts are equally long. So only the first
-        one is in the queue of events. The others wait behind it, and are dropped if their request
-        has been answered meanwhile.
+        Almost all requests are answered in time, and all timeouts have the same length. To keep the
+        event queue small, only the earliest timeout is in it. The others wait in a FIFO queue, and
+        are dropped if their request has completed in the meantime.
         """
         at_us = self.now_us + self._timeout_us
         age = next(self._age)
@@ -499,7 +511,7 @@ class World(VirtualTime):
             self._resume_asker(request, request.replies)
 
     def tell(self, text: str) -> None:
-        """Add a line to the trace, if it is readable."""
+        """Add a line to the human-readable trace, if that is enabled."""
         self.trace.tell(self.now_us, text)
 
     def name(self, number: int) -> str:
@@ -516,16 +528,17 @@ class World(VirtualTime):
 
 
 class Trace:
-    """The events of a run, as a hash and, if wanted, as text. Equal seeds give equal hashes."""
+    """A hash of a run's events, and optionally a text log. Equal seeds produce equal hashes."""
 
     def __init__(self, readable: bool) -> None:
         self._hash = hashlib.blake2b(digest_size=16)
-        self._noted: list[int] = []  # events that are not hashed yet
+        # The events that have not been hashed yet, as four numbers each.
+        self._noted: list[int] = []
         self.lines: list[str] | None = [] if readable else None
         self.events = 0
 
     def note(self, at_us: int, kind: int, node: int, other: int) -> None:
-        """Count and hash one event; ``kind`` is a number for the event's kind."""
+        """Count and hash one event. ``kind`` is a numeric event type, such as ``REQUESTED``."""
         self.events += 1
         self._noted += (at_us, kind, node, other)
         if len(self._noted) >= HASH_BATCH_SIZE:
@@ -537,12 +550,12 @@ class Trace:
         self._noted.clear()
 
     def tell(self, at_us: int, text: str) -> None:
-        """Add a line of text, if the trace is readable."""
+        """Add a line of text to the trace, if the human-readable log is enabled."""
         if self.lines is not None:
             self.lines.append(f"{at_us / 1000:10.1f} ms  {text}")
 
     def seal(self, text: str) -> None:
-        """Hash ``text`` too, such as the final states."""
+        """Add ``text``, such as a dump of the final states, to the trace's hash."""
         self._hash_noted()
         self._hash.update(text.encode())
 
