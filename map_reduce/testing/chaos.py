@@ -180,10 +180,12 @@ def check_lookups(cluster: ChaosCluster, session: Session) -> int:
     count = 0
     for entry in addresses:
         for number in range(LOOKUPS_PER_NODE):
-            place = identifier_of(f"place {number} by way of {entry}")
-            found = perform(lookup(place, [entry]), session.peers.ask)[0].address
-            owner = min(addresses, key=lambda a: distance(place, a.identifier))
+            position = identifier_of(f"place {number} by way of {entry}")
+            found = perform(lookup(position, [entry]), session.peers.ask)[0].address
+            owner = min(addresses, key=lambda a: distance(position, a.identifier))
             if found != owner:
-                raise ClusterError(f"by way of {entry}, {place:040x} is {found}'s, not {owner}'s")
+                raise ClusterError(
+                    f"by way of {entry}, {position:040x} is {found}'s, not {owner}'s"
+                )
             count += 1
     return count

@@ -145,7 +145,8 @@ class _RecordClient:
         while not self._stop.wait(self._draw.uniform(0, THINK_S_MAX)):
             record = self._draw.choice(self._records)
             kind = self._draw.choice(("read", "read", "write", "cas", "cas", "add", "add"))
-            new, old = next(self._new_values) * STEP, self._seen.get(record.name, 0)
+            new = next(self._new_values) * STEP
+            old = self._seen.get(record.name, 0)
             if kind == "read":
                 self._read(record)
             elif kind == "write":
@@ -163,8 +164,8 @@ class _RecordClient:
             self.outcomes["not done"] += 1
             return
         value = self._seen[record.name] = _number(state.value)
-        place = 2 * state.version + 1
-        self._note(record, Operation("read", (), called, time.monotonic_ns(), value, place))
+        position = 2 * state.version + 1
+        self._note(record, Operation("read", (), called, time.monotonic_ns(), value, position))
 
     def _change(
         self,
@@ -207,8 +208,8 @@ def _completed_operation(
     kind: str, arguments: tuple[int, ...], called: int, outcome: ChangeOutcome
 ) -> Operation:
     result: int | bool = outcome.changed if kind == "cas" else _number(outcome.state.value)
-    place = 2 * outcome.state.version + int(not outcome.changed)
-    return Operation(kind, arguments, called, time.monotonic_ns(), result, place)
+    position = 2 * outcome.state.version + int(not outcome.changed)
+    return Operation(kind, arguments, called, time.monotonic_ns(), result, position)
 
 
 def _number(value: bytes | None) -> int:

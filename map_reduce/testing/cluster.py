@@ -421,15 +421,15 @@ class ChaosCluster:
         for node in self.running:
             self._log.write(f"stacks of node {node.number} ({node.address}):\n".encode())
             self._log.flush()
-            begin = self.log_path.stat().st_size
+            offset = self.log_path.stat().st_size
             until_s = time.monotonic() + DUMP_S_MAX
             os.kill(node.pid, signal.SIGUSR1)
-            while LAST_FRAME not in self._log_from(begin) and time.monotonic() < until_s:
+            while LAST_FRAME not in self._log_from(offset) and time.monotonic() < until_s:
                 time.sleep(POLL_S)
 
-    def _log_from(self, begin: int) -> bytes:
+    def _log_from(self, offset: int) -> bytes:
         with self.log_path.open("rb") as log:
-            log.seek(begin)
+            log.seek(offset)
             return log.read()
 
     def close(self) -> None:

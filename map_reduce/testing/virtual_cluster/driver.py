@@ -134,10 +134,10 @@ class VirtualDriver:
                     if not isinstance(replies.get(replica), RecordHeld)
                 )
             case FindReplicas(nodes):
-                answers = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
+                responses = yield AskAll(dict.fromkeys(nodes, GetReplica()), self._timeout_s)
                 return {
                     node: reply.replica
-                    for node, reply in answers.items()
+                    for node, reply in responses.items()
                     if isinstance(reply, ReplicaIs)
                 }
             case ProbeReplicas(replicas):
@@ -165,9 +165,9 @@ class VirtualDriver:
         if left_s <= 0:
             return {}
         if isinstance(effect, AskAll):
-            answers: dict[Any, Any]
-            answers = yield effect._replace(timeout_s=min(self._timeout_s, left_s))
-            return answers
-        most_us = min(BACK_OFF_US << min(effect.attempt, 10), BACK_OFF_US_MAX)
-        yield Sleep(min(self._draws.within(0, most_us) / 1_000_000, left_s))
+            responses: dict[Any, Any]
+            responses = yield effect._replace(timeout_s=min(self._timeout_s, left_s))
+            return responses
+        delay_us_max = min(BACK_OFF_US << min(effect.attempt, 10), BACK_OFF_US_MAX)
+        yield Sleep(min(self._draws.within(0, delay_us_max) / 1_000_000, left_s))
         return {}

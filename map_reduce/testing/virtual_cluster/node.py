@@ -157,7 +157,8 @@ class SimulatedJobService:
         self._has_ended = False
         self.folder = folder = folder or SimulatedDataFolder()
         self._store = folder.store
-        me, clock = _Me(host.sender, cluster.allowance_s), host.world
+        me = _Me(host.sender, cluster.allowance_s)
+        clock = host.world
         attempts = Executor(
             me=me,
             driver=driver,
@@ -199,8 +200,8 @@ class SimulatedJobService:
         """Handle a request about jobs or map outputs. Return None for any other request."""
         if isinstance(message, DeleteStageData):
             self._cluster.delete_stage_data(message)
-        if (answer := self._answers.get(type(message))) is not None:
-            reply: Message = answer(message)
+        if (handler := self._answers.get(type(message))) is not None:
+            reply: Message = handler(message)
             return reply
         match message:
             case EndJob(job_id, blocks):
@@ -306,12 +307,12 @@ class SimulatedBatchSender:
     def _send(self) -> VirtualProcess[None]:
         while (batch := self._outbox.take()) is not None:
             message = self._envelope(tuple(item for item, _ in batch.items))
-            answers: Sequence[Answer | ClusterError]
+            responses: Sequence[Answer | ClusterError]
             try:
                 reply = yield Ask(batch.peer, message, (Answers,))
-                answers = reply.answers
+                responses = reply.answers
             except ClusterError as error:
-                answers = (error,) * len(batch.items)
-            for (_, on_answer), answer in zip(batch.items, answers, strict=True):
-                on_answer(answer)
+                responses = (error,) * len(batch.items)
+            for (_, on_response), response in zip(batch.items, responses, strict=True):
+                on_response(response)
             self._outbox.done(batch.peer)

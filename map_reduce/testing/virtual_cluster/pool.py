@@ -83,7 +83,8 @@ class SimulatedPool:
             order = assignment.order
             run = SimulatedAttempt(order.attempt, self._node.number, self._cluster.world.now_s())
             if isinstance(order.work, MapWork):
-                run.bounds, run.again = order.work.bounds, order.work.again
+                run.bounds = order.work.bounds
+                run.again = order.work.again
             self._running[order.attempt] = run
             self._cluster.runs.append(run)
             self._cluster.world.begin(self._node, self._run(assignment, run))
@@ -99,7 +100,8 @@ class SimulatedPool:
         # An attempt that was stopped in the meantime reports nothing.
         if self._running.get(run.attempt) is run:
             del self._running[run.attempt]
-            run.ended_s, run.failed = self._cluster.world.now_s(), isinstance(outcome, Failed)
+            run.ended_s = self._cluster.world.now_s()
+            run.failed = isinstance(outcome, Failed)
             run.rejected_sources = isinstance(outcome, Failed) and bool(outcome.lost_sources)
             assignment.ended(outcome, output)
             self._fill_slots()

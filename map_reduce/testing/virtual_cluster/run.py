@@ -163,7 +163,8 @@ class JobRun:
         world = self.world
         _, *others = act.nodes
         if act.kind in ("crash", "vanish"):
-            node.up, node.vanished = False, act.kind == "vanish"
+            node.up = False
+            node.vanished = act.kind == "vanish"
             self.gone_s[node.number] = world.now_s() + NOTICED_S
             world.after(NOTICED_S, self._notify_masters)
         elif act.kind == "pause":
@@ -187,10 +188,10 @@ class JobRun:
         return all(node.jobs.over for node in self.nodes if node.up)
 
     def _violation(self) -> str | None:
-        ending = self._ending()
-        if ending is None:
+        job_end = self._ending()
+        if job_end is None:
             return f"J3: the job has not ended after {self.world.now_s():.0f} s"
-        return self._check_ending(ending)
+        return self._check_ending(job_end)
 
     def _check_ending(self, ending: JobEnd) -> str | None:
         if ending.failure is not None:
@@ -267,7 +268,9 @@ class JobRun:
             return set()
         schedulers = self.cluster.schedulers
         rejecting = {run.attempt for run in self.cluster.runs if run.rejected_sources}
-        told = {each.epoch for each in schedulers if not each.reported.isdisjoint(rejecting)}
+        notified = {each.epoch for each in schedulers if not each.reported.isdisjoint(rejecting)}
         written = (each.epoch for each in schedulers if not each.written.isdisjoint(repeats))
         last = min(written, default=self.cluster.last_epoch)
-        return {repeat.epoch for repeat in repeats if repeat.epoch in told and repeat.epoch <= last}
+        return {
+            repeat.epoch for repeat in repeats if repeat.epoch in notified and repeat.epoch <= last
+        }

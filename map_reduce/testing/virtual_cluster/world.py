@@ -379,7 +379,8 @@ class World(VirtualTime):
 
     def _ask_all(self, host: Host, process: VirtualProcess[Any], effect: AskAll) -> None:
         request = OpenRequest(host, process, -1)
-        request.replies, request.missing = {}, set(effect.messages)
+        request.replies = {}
+        request.missing = set(effect.messages)
         request.enough = effect.enough
         for peer, message in effect.messages.items():
             self._send(request, self._number[peer.address], message, peer)
