@@ -1,6 +1,6 @@
-"""Clean JSON lines: preview the first posts, then save all of them in their order.
+"""Clean JSON lines: preview the first posts, then save all of them in their original order.
 
-In the top folder of the clone:
+Run this from the root of the repository:
 python examples/clean_posts.py
 """
 

@@ -1,4 +1,4 @@
-"""An index as at the end of a book: for each word, the lines that it stands on.
+"""Build an inverted index, which lists the lines on which each word occurs.
 
 python examples/inverted_index.py
 python examples/inverted_index.py --file book.txt --word whale --word sea
@@ -20,11 +20,12 @@ WORD = re.compile(r"[^\W\d_]+(?:['’][^\W\d_]+)*")
 
 def map(line_number: int, line: str) -> Iterator[tuple[str, int]]:
     for word in set(WORD.findall(line.lower())):
-        yield word, line_number + 1  # people count lines from 1
+        # Line numbers start at 0, but readers expect them to start at 1.
+        yield word, line_number + 1
 
 
 def reduce(word: str, lines: list[int]) -> list[int]:
-    # Values come in the order of the input, so the lines are in order already.
+    # Values are passed in input order, so the line numbers are already sorted.
     return lines
 
 

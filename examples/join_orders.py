@@ -1,6 +1,6 @@
 """Join tables: an inner join, a left join, and a join of three tables.
 
-In the top folder of the clone:
+Run this from the root of the repository:
 python examples/join_orders.py
 """
 
@@ -13,12 +13,12 @@ orders = server.read(Csv("examples/sample_orders.csv", types="infer"))
 customers = server.read(Csv("examples/sample_customers.csv", types="infer"))
 parcels = server.read(Csv("examples/sample_parcels.csv", types="infer"))
 
-# Orders and revenue by country. The order of an unknown customer counts for None.
+# Count orders and revenue by country. Orders from unknown customers are grouped under None.
 sales = orders.join(customers, on="customer_id", how="left", merge=True)
 revenue = sales.aggregate("country", orders=reducers.count, total=("amount", reducers.sum))
 revenue.sort("country").show()
 
-# The Italian orders with the highest value that was still to be shipped on 15 March.
+# Rank the Italian orders by the value that had not yet been shipped on 15 March.
 day = date(2026, 3, 15)
 placed = sales.filter(lambda sale: sale["country"] == "Italy" and sale["date"] < day)
 late = parcels.filter(lambda parcel: parcel["shipped"] > day).join(placed, "order_id", how="semi")

@@ -1,10 +1,10 @@
-"""Find the centres of clusters of points (k-means, Lloyd's algorithm), one job for each round.
+"""Cluster points with k-means (Lloyd's algorithm), running one job per iteration.
 
 python examples/k_means.py
 python examples/k_means.py --file points.txt --clusters 5
 
-A line of the file is a point: whole numbers, as many as there are dimensions. The points are stored
-once, as a dataset, which every round reads.
+Each line of the file is a point, with one integer per dimension. The points are stored once as a
+dataset, which every iteration reads.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from map_reduce.errors import MapReduceError
 SAMPLE = Path(__file__).with_name("sample.points")
 
 Point = tuple[int, ...]
-Sums = tuple[int, Point]  # points, and the sums of their coordinates
+# The number of points, and the sums of their coordinates.
+Sums = tuple[int, Point]
 
 
 def parse(line: str) -> Point:
@@ -27,7 +28,7 @@ def parse(line: str) -> Point:
 
 
 def nearest_to(centres: list[Point]) -> Callable[[int, str], Iterator[tuple[int, Sums]]]:
-    """A map function that gives each point to the centre nearest to it."""
+    """Return a map function that assigns each point to its nearest centre."""
 
     def distance(point: Point, centre: Point) -> int:
         return sum((a - b) ** 2 for a, b in zip(point, centre, strict=True))

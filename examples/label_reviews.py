@@ -1,9 +1,9 @@
-"""Label texts by a paid web service: know the bill, cap it, and never pay twice.
+"""Label reviews with a paid web service: estimate the cost, cap it, and never pay twice.
 
 python examples/label_reviews.py
 
-It starts a stand-in for the service on this machine, which is busy at every fifth request. Its
-answers go into a temporary cache, so that each start of this program shows the whole round.
+The program starts a local mock of the service, which rejects every fifth request as busy. Results
+are stored in a temporary cache, so that every run of the program demonstrates all the steps.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ def label(reviews: Pipeline[str], ask: Callable[[str], str], calls_max: int) -> 
         concurrency=5,
         rate="3000/min",
         retry=Retry(attempts=10, backoff_s=0.05),
-        version="1",  # raise it if you want new answers
+        # Increase the version to ignore the cached results and call the service again.
+        version="1",
         dedupe=True,
         calls_max=calls_max,
     )
@@ -67,7 +68,7 @@ def show_round(server: ServerInterface, url: str) -> None:
 
 
 class StandIn(BaseHTTPRequestHandler):
-    """Answers with the label of the text that was posted."""
+    """A mock labelling service, which responds with the label of the posted text."""
 
     requests = itertools.count(1)
     answered: ClassVar[list[bytes]] = []
@@ -85,7 +86,7 @@ class StandIn(BaseHTTPRequestHandler):
         )
 
     def log_message(self, format: str, *args: object) -> None:
-        """Print nothing."""
+        """Suppress the request log."""
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
-"""Sessions, percentiles and distinct visitors in a web server's log.
+"""Compute sessions, percentiles and distinct visitors from a web server's log.
 
-In the top folder of the clone:
+Run this from the root of the repository:
 python examples/log_sessions.py
 """
 
@@ -11,7 +11,7 @@ from map_reduce import ServerInterface, reducers
 
 
 def count_sessions(visitor: str, stamps: list[str]) -> int:
-    """A session ends after half an hour without a request."""
+    """Count a visitor's sessions. A session ends after 30 minutes without a request."""
     times = sorted(datetime.strptime(stamp, "[%d/%b/%Y:%H:%M:%S") for stamp in stamps)
     return 1 + sum(later - earlier > timedelta(minutes=30) for earlier, later in pairwise(times))
 

@@ -42,7 +42,7 @@ def reduce(key: Key, parts: list[Sums]) -> Sums:
 
 
 def print_table(title: str, kind: str, sums: dict[Key, Sums], top: int) -> None:
-    """Print the ``top`` entries of a kind by requests, or all of them in order where 0."""
+    """Print the ``top`` entries of a kind by request count. If ``top`` is 0, print all by name."""
     rows = [(name, *numbers) for (of_kind, name), numbers in sums.items() if of_kind == kind]
     rows.sort(key=(lambda row: (-row[1], row[0])) if top else (lambda row: row[0]))
     print(f"\n{title}")

@@ -1,11 +1,11 @@
-"""Rank the pages of a web by who links to them (PageRank), in as many jobs as it has steps.
+"""Rank web pages by their incoming links (PageRank), running one job per iteration.
 
 python examples/pagerank.py
 python examples/pagerank.py --file links.txt --steps 20
 
-A line of the file is a page and the pages that it links to. Each step is a job whose input is what
-the step before has made, where it lies in the ring: nothing but the last result comes here. Ranks
-are whole numbers, so that they do not depend on the order in which shares are added.
+Each line of the file has a page, followed by the pages that it links to. Each job reads the
+previous job's output directly from the cluster, and only the final result is fetched. Ranks are
+integers, so that they do not depend on the order in which contributions are added.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ def read(line_number: int, line: str) -> Iterator[tuple[str, Links]]:
     if page:
         yield page, tuple(links)
         for link in links:
-            yield link, ()  # a page that may have no line of its own
+            # Emit the linked page too, because it might not have a line of its own.
+            yield link, ()
 
 
 def begin(page: str, found: list[Links]) -> State:
@@ -65,7 +66,8 @@ def main() -> None:
             pages = server.startup(file, read, begin)
             for _ in range(options.steps):
                 before, pages = pages, server.startup(pages, share_out, gather)
-                before.release()  # takes place when the job that reads it has ended
+                # The release takes effect once the job that reads this result has finished.
+                before.release()
             ranks = {page: rank for page, (rank, _) in pages.result().items()}
     except MapReduceError as error:
         raise SystemExit(f"pagerank: {error}") from None

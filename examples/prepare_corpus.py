@@ -1,10 +1,10 @@
 """Prepare a corpus for training: filter, deduplicate, shuffle, split, and save shards.
 
-In the top folder of the clone:
+Run this from the root of the repository:
 python examples/prepare_corpus.py ['SHARDS/*.jsonl.gz']
 
 Each document needs a unique "id" and a "text". If you add a shard and run the program again, only
-that shard is signed. docs/guides/prepare-a-corpus.md explains the steps.
+that shard's signatures are computed. docs/guides/prepare-a-corpus.md explains the steps.
 """
 
 import struct
@@ -22,7 +22,8 @@ BANDS = 14
 BAND_HASHES = 8
 SEED = 1
 TEST_SHARE = 0.2
-SHARD_ROWS = 4  # for the sample; a real corpus has many thousands in each shard
+# This suits the small sample. A real corpus has many thousands of rows per shard.
+SHARD_ROWS = 4
 
 Row = dict[str, Any]
 
@@ -45,7 +46,7 @@ def count_verdict(doc: Row) -> Row:
 
 
 def sign(doc: Row) -> Row:
-    """Return a digest for exact copies, and the bands of a MinHash signature for near copies."""
+    """Return a digest to find exact duplicates, and MinHash bands to find near-duplicates."""
     words = doc["text"].lower().split()
     starts = range(max(1, len(words) - SHINGLE_WORDS + 1))
     shingles = {" ".join(words[start : start + SHINGLE_WORDS]) for start in starts}
@@ -60,12 +61,13 @@ def sign(doc: Row) -> Row:
 
 
 def find_copies(buckets: Iterable[list[Any]]) -> set[Any]:
-    """Return all ids but the smallest of each connected component, with a union-find."""
+    """Return all ids except the smallest in each connected component, using union-find."""
     parent: dict[Any, Any] = {}
 
     def root(node: Any) -> Any:
         while node in parent:
-            parent[node] = parent.get(parent[node], parent[node])  # shortens the path
+            # Compress the path, to speed up later lookups.
+            parent[node] = parent.get(parent[node], parent[node])
             node = parent[node]
         return node
 
@@ -91,7 +93,7 @@ judging = judged.map(count_verdict).start(save_as="jsonl.gz", partition_by="verd
 judging.save("out/judged", mode="overwrite")
 print("verdicts:", dict(sorted(judging.counters.items())))
 
-# Signing is the slow step. It comes before any group, so the cache keeps it for each shard.
+# Computing signatures is the slow step. It precedes all grouping, so it is cached per shard.
 signing = kept.map(sign).start()
 signatures = server.read(signing).distinct("digest").persist()
 bands = signatures.flat_map(lambda row: [(band, row["id"]) for band in row["bands"]])

@@ -1,9 +1,9 @@
-"""Simulate a queue at many loads. An interrupted run goes on where it has stopped.
+"""Simulate a queue at several loads. An interrupted run resumes where it stopped.
 
 python examples/simulate_queue.py
 
-Press Ctrl-C and start it again: the cache has the simulations that have ended. With the seed, each
-load gets the same random numbers in every run, so the table is that of a run without a break.
+Press Ctrl-C and run the program again: finished simulations are read from the cache. The seed gives
+each load the same random numbers in every run, so the table matches an uninterrupted run.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LOADS = [percent / 100 for percent in range(10, 100, 10)]
 
 
 def mean_wait(load: float) -> float:
-    """Return how long customers wait at a counter that needs a minute for each, on average."""
+    """Return the mean waiting time at a counter whose mean service time is one minute."""
     wait = total = 0.0
     for _ in range(CUSTOMERS):
         wait = max(0.0, wait + random.expovariate(1.0) - random.expovariate(load))

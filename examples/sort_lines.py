@@ -1,4 +1,4 @@
-"""Sort the lines of a text, and say how often each stands there.
+"""Sort the lines of a text, and count how often each line occurs.
 
 python examples/sort_lines.py
 python examples/sort_lines.py --file "logs/*.gz" --ignore-case
@@ -20,7 +20,7 @@ def by_line(line_number: int, line: str) -> list[tuple[tuple[str, str], None]]:
 
 
 def by_folded_line(line_number: int, line: str) -> list[tuple[tuple[str, str], None]]:
-    # The order is that of keys: what comes first in a tuple decides first.
+    # Results are sorted by key, and tuples compare by their first element first.
     return [((line.casefold(), line), None)] if line else []
 
 

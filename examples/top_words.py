@@ -1,4 +1,4 @@
-"""The most frequent words of a text, for each letter that they begin with.
+"""Find the most frequent words in a text for each initial letter.
 
 python examples/top_words.py
 python examples/top_words.py --file book.txt --top 5
@@ -39,9 +39,10 @@ def main() -> None:
 
     try:
         with ServerInterface(options.address) as server:
-            # Ready-made reducers combine while mapping, without being told how.
+            # Built-in reducers automatically act as combiners during the map phase.
             counts = server.startup(file, words, reducers.sum).result()
-            # The smallest pairs: the highest counts first, then by the alphabet.
+            # Counts are negated, so the smallest pairs are the most frequent words, with ties in
+            # alphabetical order.
             best = server.startup(counts, by_letter, reducers.bottom(options.top)).result()
     except MapReduceError as error:
         raise SystemExit(f"top_words: {error}") from None

@@ -40,8 +40,8 @@ def main() -> None:
 
     try:
         with ServerInterface(options.address) as server:
-            # Sums of parts add up to the sum of all, so reduce can also combine: a worker sends
-            # a word and its count once, instead of a 1 for every time it stands there.
+            # Partial sums add up to the total, so reduce also works as a combiner. A worker then
+            # sends each word once with its count, instead of a 1 for every occurrence.
             server.startup(file, map, reduce, combine=reduce)
             counts = server.await_results()
     except MapReduceError as error:
