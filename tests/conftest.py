@@ -1,20 +1,20 @@
-"""What every test gets without asking: a place of its own, and a look at what it leaves behind.
+"""Automatic fixtures that isolate every test, and check it for leaked resources.
 
 Each test runs with a temporary folder and a cluster file that belong to this run of the suite, and
-without the settings of the shell it was started from. Afterwards nothing new may be left:
+without the settings from the calling shell. A test must not leak any of the following:
 
-- processes: children, theirs, and detached ones (known by their environment);
-- threads that keep Python from ending, or that are the library's or Pyro4's;
+- processes: children, their descendants, and detached processes (identified by their environment);
+- non-daemon threads, and threads of the library or of Pyro4;
 - sockets of this process;
-- temporary files and folders of the library;
+- the library's temporary files and folders;
 - the cluster file.
 
-Ends may take a moment, so the look is repeated until it finds nothing, or LEFTOVER_WAIT_S is over.
+Cleanup can take a moment, so the check is repeated until it passes or LEFTOVER_WAIT_S expires.
 
-When to look: after each test, except where tests share something that lives longer, such as a ring
-of the whole module. What that starts and ends while a test runs is not the test's doing, so there
-the look is taken when the shared thing should be gone: after the module, or at the very end. Tests
-that share something with the whole session run last, so that it is in no other test's way.
+The check normally runs after each test. However, a longer-lived fixture, such as a module-scoped
+ring, can start and stop resources while a test runs. For tests that use such a fixture, the check
+runs after the fixture's teardown: at the end of the module or of the session. Tests with
+session-scoped fixtures run last, so that these fixtures do not interfere with other tests.
 """
 
 from __future__ import annotations
@@ -52,9 +52,12 @@ settings.register_profile(
     "quick",
     max_examples=20,
     deadline=None,
-    derandomize=True,  # whether a change passes depends on the change
-    print_blob=True,  # a failure prints the line that replays it
-    suppress_health_check=[HealthCheck.too_slow],  # a busy machine is no fault of the test's
+    # Use fixed examples, so that a run's outcome depends only on the code.
+    derandomize=True,
+    # On failure, print a line that reproduces the example.
+    print_blob=True,
+    # A busy machine should not fail a test.
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.register_profile("same", settings.get_profile("quick"), max_examples=50)
 settings.register_profile(
@@ -63,7 +66,7 @@ settings.register_profile(
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-    # A shell has started this in the background, and so has it ignore Ctrl-C, which tests send.
+    # Shells ignore SIGINT in background jobs. Restore the handler, because some tests send Ctrl-C.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -121,12 +124,13 @@ def _has_children() -> bool:
 def _marked_processes() -> set[int]:
     mark = f"{MARK}={os.environ[MARK]}\0".encode()
     found = set()
-    # The environment of another process can be read in this way on Linux alone.
+    # Only Linux exposes other processes' environments through /proc.
     for entry in os.listdir("/proc") if os.path.isdir("/proc/self") else ():
         if entry.isdigit() and int(entry) != os.getpid() and int(entry) not in _unmarked:
             try:
                 environment = Path("/proc", entry, "environ").read_bytes() + b"\0"
-            except OSError:  # gone meanwhile, or another user's
+            # The process has exited, or belongs to another user.
+            except OSError:
                 continue
             if mark in environment:
                 found.add(int(entry))
@@ -155,8 +159,10 @@ def _threads() -> frozenset[threading.Thread]:
         thread
         for thread in threading.enumerate()
         if not thread.daemon or thread.name.startswith(LIBRARY_THREADS)
-        if thread.name != "map-reduce-cache-sync"  # a timer, which ends after a second
-        if not thread.name.startswith("pytest_timeout")  # on Windows, the timer of the current test
+        # The cache's sync thread is a timer that exits after a second.
+        if thread.name != "map-reduce-cache-sync"
+        # On Windows, pytest-timeout runs a timer thread for the current test.
+        if not thread.name.startswith("pytest_timeout")
     )
 
 
@@ -173,7 +179,8 @@ def _sockets() -> frozenset[str]:
         )
     found = set()
     for entry in os.listdir(descriptors):
-        with contextlib.suppress(OSError):  # the listing's own descriptor is closed by now
+        # The descriptor that listdir itself used is already closed.
+        with contextlib.suppress(OSError):
             target = os.readlink(f"{descriptors}/{entry}")
             if target.startswith("socket:"):
                 found.add(f"{target} (descriptor {entry})")
@@ -190,7 +197,8 @@ def _files() -> frozenset[str]:
 
 def _leftover(before: Traces) -> Traces:
     """What is there beyond ``before`` even after a while; empty as soon as there is nothing."""
-    with contextlib.suppress(AssertionError):  # the caller says what is left
+    # Ignore the timeout, because the caller reports the leaked resources.
+    with contextlib.suppress(AssertionError):
         eventually(lambda: not Traces.seen().since(before), LEFTOVER_WAIT_S)
         return Traces(frozenset(), frozenset(), frozenset(), frozenset())
     return Traces.seen().since(before)
@@ -199,7 +207,8 @@ def _leftover(before: Traces) -> Traces:
 def _put_away(left: Traces) -> None:
     """So that one test's leftovers are not in the way of the next, nor reported again."""
     for pid in left.processes:
-        with contextlib.suppress(psutil.Error):  # ended by itself, or with its parent
+        # The process might already have exited, on its own or with its parent.
+        with contextlib.suppress(psutil.Error):
             psutil.Process(pid).kill()
     for path in left.files:
         if os.path.isdir(path):
@@ -238,7 +247,8 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
         patch.setenv("XDG_STATE_HOME", str(folder / "state"))
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
         patch.setenv("LOCALAPPDATA", str(folder / "local"))
-        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")  # no cloud is asked for credentials
+        # Never query a cloud's metadata service for credentials.
+        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
         patch.setenv("NO_GCE_CHECK", "true")
         patch.setenv("NETRC", os.devnull)
         direct = os.environ.get("no_proxy", os.environ.get("NO_PROXY", ""))
@@ -265,11 +275,13 @@ OWN_FIXTURES = ("own_surroundings", "module_leaves_nothing_behind")
 
 def _shared_for(item: pytest.Item) -> str:
     """The widest scope of what the test shares with others: "session", "module" or "" for none."""
-    info = getattr(item, "_fixtureinfo", None)  # pytest has no public way to ask before it runs
+    # pytest has no public API for inspecting a test's fixtures before it runs.
+    info = getattr(item, "_fixtureinfo", None)
     scopes = {
         definitions[-1].scope
         for name, definitions in (info.name2fixturedefs if info else {}).items()
-        if name not in OWN_FIXTURES and definitions[-1].baseid  # pytest's and plugins' have none
+        # The fixtures of pytest and its plugins have no baseid.
+        if name not in OWN_FIXTURES and definitions[-1].baseid
     }
     if scopes & {"session", "package"}:
         return "session"

@@ -1,4 +1,4 @@
-"""Functions as tasks call them."""
+"""Builds the ``LoadedFunctions`` that tasks call."""
 
 from typing import Any
 

@@ -1,11 +1,12 @@
-"""Attacks on a test's own ring by a process that can reach its ports but has no credentials.
+"""Attacks a test's own ring from a process that can reach its ports but has no credentials.
 
     python tests/support/attacks.py MARKER HOST:PORT... [--certs FOLDER]
 
-Every attack that worked on Pyro4 as it comes, one after another and over again on each of the
-ports, by several threads, until standard input ends; then prints how often each was made. What
-carries code would make the file MARKER. The folder holds certificates of a foreign authority.
-Paced, so that what it costs is the ring's doing and not that of a machine that is full.
+Several threads cycle through every attack that worked against unmodified Pyro4, on all the given
+ports, until standard input is closed. The script then prints how often each attack ran. A
+successful code injection would create the file MARKER. FOLDER holds certificates from an untrusted
+authority. The attacks are throttled, so that any slowdown is due to the ring and not to a saturated
+machine.
 """
 
 from __future__ import annotations
@@ -42,8 +43,10 @@ from pyro_by_hand import (
 from map_reduce.messages.identifiers import Address
 
 THREADS = 4
-PAUSE_S = 0.01  # between two attacks of a thread
-KEPT_OPEN_MAX = 300  # connections of a thread that are left hanging
+# Delay between two attacks of one thread.
+PAUSE_S = 0.01
+# Maximum number of connections that each thread leaves open.
+KEPT_OPEN_MAX = 300
 HELLO = b"hmap-reduce/9 control " + b"1" * 32
 PROXY = {"__class__": "Pyro4.core.Proxy", "state": ["PYRO:x@127.0.0.1:9", [], [], [], 0.0, 0]}
 
@@ -86,7 +89,8 @@ class Attacker(threading.Thread):
                 hand.sock.settimeout(0.05)
                 attack(self, hand)
             except (OSError, ValueError):
-                pass  # turned away, which is the ring's right
+                # The node is allowed to drop an attacker's connection.
+                pass
             else:
                 self.open.append(hand)
             while len(self.open) > KEPT_OPEN_MAX:

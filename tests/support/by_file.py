@@ -1,8 +1,8 @@
-"""Shares the tests among processes by file, in the order of their collection.
+"""Distributes tests across processes by file, in collection order.
 
-So the fixtures of a module are made once. The tests of a file that were moved to the end of the
-collection stay there, as a group of their own. With ``--durations``, the summary also has the files
-that have taken longest.
+As a result, each module's fixtures are created only once. If some of a file's tests were moved to
+the end of the collection, they stay there as a separate group. With ``--durations``, the summary
+also lists the slowest files.
 """
 
 from __future__ import annotations

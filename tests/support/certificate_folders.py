@@ -1,4 +1,4 @@
-"""Folders of certificates for tests, right ones and wrong ones."""
+"""Creates folders of valid and invalid certificates for tests."""
 
 from __future__ import annotations
 

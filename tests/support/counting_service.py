@@ -1,4 +1,4 @@
-"""A web service on loopback that notes every call, and answers as a test tells it to."""
+"""A mock web service on loopback that records every call, and responds as the test specifies."""
 
 from __future__ import annotations
 

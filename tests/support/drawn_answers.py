@@ -1,8 +1,8 @@
-"""A cached program whose function gives another answer each time, for tests that kill it.
+"""A cached program whose function returns a different result on every call, for tests that kill it.
 
     python drawn_answers.py KIND FOLDER
 
-It prints each item with its answer, and logs each call in FOLDER just before the call returns.
+It prints each item with its result, and logs each call in FOLDER just before the call returns.
 """
 
 import os

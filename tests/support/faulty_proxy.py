@@ -1,4 +1,4 @@
-"""A proxy on loopback that fails, delays or changes the requests to a server of S3."""
+"""A proxy on loopback that fails, delays or modifies requests to an S3 server."""
 
 from __future__ import annotations
 
@@ -68,7 +68,8 @@ class Proxy(ThreadingHTTPServer):
         self.answer: Callable[[Request], Answer] = Request.forward
         self.options = options | {
             "endpoint_url": f"http://127.0.0.1:{self.server_port}",
-            "config_kwargs": {"retries": {"max_attempts": 0}},  # only our own retries count
+            # Disable the S3 client's retries, so that only the library's retries are tested.
+            "config_kwargs": {"retries": {"max_attempts": 0}},
         }
 
 

@@ -1,6 +1,6 @@
-"""Stands in for an ssh that forwards Unix sockets. The name of the host says what happens.
+"""A fake ssh command that forwards Unix sockets. The host name selects its behaviour.
 
-The first argument is a file, to which each login adds a line with its host and process id.
+The first argument is a log file. Each login appends a line with its host and process id.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""A stand-in for the gauge that tells a task when to spill."""
+"""A fake of the memory gauge that decides when a task spills."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Tables, sets, queues and methods that check that a lock is held when they are used."""
+"""Dicts, sets, queues and methods that assert that a lock is held whenever they are used."""
 
 from __future__ import annotations
 

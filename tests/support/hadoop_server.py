@@ -1,6 +1,6 @@
-"""Hadoop's own servers on this machine: a NameNode and a DataNode, without its scripts.
+"""Runs a real Hadoop NameNode and DataNode on this machine, without Hadoop's launch scripts.
 
-Their classes are those that Spark 2.4 brings; ``scripts/suites/hadoop`` fetches them.
+The Java classes come from Spark 2.4, which ``scripts/suites/hadoop`` downloads.
 """
 
 from __future__ import annotations
@@ -128,7 +128,8 @@ class Hadoop:
         )
         self._settle()
         self.start_data()
-        self._settle()  # a node that is started again has the same address
+        # Write the assigned ports to the configuration, so that a restarted node keeps its address.
+        self._settle()
         self.address = f"hdfs://127.0.0.1:{self._ports['names']}"
         self.web_address = f"webhdfs://127.0.0.1:{self._ports['web']}"
 

@@ -1,4 +1,4 @@
-"""The ways to call a function for some items, each of which returns the results in order."""
+"""Adapters that map a function over items through each API, and return the results in order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A sample of each kind of input files; a new kind needs one."""
+"""A sample of each input file format. Add one here when you add a format."""
 
 from __future__ import annotations
 

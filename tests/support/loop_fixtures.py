@@ -1,4 +1,4 @@
-"""Fixtures that the tests of loops and of executors share."""
+"""Fixtures shared by the loop tests and the executor tests."""
 
 import pytest
 from waiting import eventually

@@ -1,9 +1,9 @@
-"""A guard for tests that read from servers: nothing but this machine is reached.
+"""A guard that prevents tests which read from servers from contacting any other machine.
 
-Whoever reads from a store that is set up wrongly may ask elsewhere: the machines of a cloud for
-credentials, or a provider for a bucket. Here each such try is an error before anything is sent.
-Python tells an audit hook of each connection and each look-up of a name. Processes that are started
-meanwhile get the guard by PYTHONPATH, from ``loopback/sitecustomize.py``.
+A misconfigured storage client might contact a cloud's metadata service for credentials, or a real
+provider for a bucket. An audit hook sees every connection and name lookup, and raises an error for
+such an attempt before anything is sent. Subprocesses load the guard through PYTHONPATH, from
+``loopback/sitecustomize.py``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ def _look(event: str, args: tuple[object, ...]) -> None:
         where = args[_EVENTS[event]]
         if event == "socket.getaddrinfo":
             where = (where,)
-        if isinstance(where, tuple) and not is_here(where[0]):  # others are sockets in files
+        # An address that is not a tuple is the path of a Unix socket, which is always local.
+        if isinstance(where, tuple) and not is_here(where[0]):
             raise AssertionError(f"a test wanted to reach {where[0]!r}")
 
 
@@ -65,7 +66,8 @@ def loopback_only() -> Iterator[None]:
     Besides, whoever asks for S3 without saying where is led to a port of this machine at which
     nobody listens, and credentials are asked for nowhere.
     """
-    import pytest  # late: no process that is started needs it
+    # Imported lazily, because subprocesses that load the guard do not need pytest.
+    import pytest
 
     with pytest.MonkeyPatch.context() as patch, refusing() as nobody:
         for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:

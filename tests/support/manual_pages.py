@@ -1,4 +1,4 @@
-"""Runs the examples of the manual's pages as a reader would."""
+"""Runs the manual's examples in the same way as a reader would."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ def for_the_shell(command: str) -> str:
 
 def run_command(command: str, folder: Path, typed: str = "") -> str:
     """Return its output. It has to succeed."""
-    if sys.platform == "win32":  # the pages quote as PowerShell does, and not as cmd does
+    # The manual's commands use quoting that PowerShell understands, but cmd does not.
+    if sys.platform == "win32":
         done = run(
             [sys.executable, "-m", "map_reduce", *shlex.split(command)[1:]], folder, input=typed
         )

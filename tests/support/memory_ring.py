@@ -1,4 +1,4 @@
-"""Whole nodes in this process, over a network in memory."""
+"""Runs complete nodes in the test's process, connected by an in-memory network."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ class MemoryRing:
     def _knows_all_nodes(self) -> bool:
         directories = [node._parts.ring.directory for node in self.nodes]
         for directory in directories:
-            directory.refresh()  # or it takes a second
+            # Refresh explicitly, instead of waiting a second for the periodic refresh.
+            directory.refresh()
         return all(len(directory.nodes) == len(self.nodes) for directory in directories)
 
     def add(self) -> Node:

@@ -1,4 +1,4 @@
-"""A value for each type that occurs in messages."""
+"""Builds a sample value for each type that occurs in messages."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def sample(kind: Any) -> Any:
         return (sample(get_args(kind)[0]),) * 2
     if get_origin(kind) is dict:
         return {sample(get_args(kind)[0]): sample(get_args(kind)[1])}
-    if kind is ReadCached:  # its rows must refer to its names
+    # A ReadCached is only valid if its rows refer to its names.
+    if kind is ReadCached:
         return ReadCached((sample(str),), ((0, 3, 3),))
     assert issubclass(kind, msgspec.Struct), kind
     hints = get_type_hints(kind, include_extras=True)

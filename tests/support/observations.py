@@ -1,7 +1,7 @@
-"""What the random programs of ``tests/upgrades`` import. It works with every release since 0.4.0.
+"""Helpers for the random programs of ``tests/upgrades``. They work with every release since 0.4.0.
 
-Each ``show_…`` function prints lines such as ``line 12, rows: [{'id': 1}]``, with the line of the
-program that has called it. These lines are compared between two versions.
+Each ``show_…`` function prints lines such as ``line 12, rows: [{'id': 1}]``, which include the
+caller's line number. The tests compare this output between two versions.
 """
 
 from __future__ import annotations

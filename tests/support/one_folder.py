@@ -1,7 +1,7 @@
 """Fixtures that give all tests of a module the same working folder.
 
-A node starts another fork server whenever the script's working folder has changed. So beside a
-shared node, ``working_folder`` is much cheaper than a change into ``tmp_path``.
+A node starts a new fork server whenever the script's working folder changes. With a shared node,
+``working_folder`` is therefore much cheaper than changing into ``tmp_path`` for each test.
 """
 
 from __future__ import annotations

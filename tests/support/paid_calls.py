@@ -1,8 +1,9 @@
-"""A program whose calls cost money, for tests that end it and start it again.
+"""A program that simulates paid calls, for tests that terminate and restart it.
 
     python paid_calls.py KIND FOLDER
 
-It notes each answer in FOLDER. While FOLDER has the file ``stall``, only its first calls answer.
+It logs each result in FOLDER. While FOLDER contains the file ``stall``, only the first few calls
+return.
 """
 
 import os

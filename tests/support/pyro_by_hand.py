@@ -53,7 +53,8 @@ class Hand:
         return struct.pack("!4sHHHHiHHHH", tag, *fields, total) + annotations + body
 
     def send(self, data: bytes) -> None:
-        with contextlib.suppress(OSError):  # the daemon may have hung up, which is its right
+        # The daemon is allowed to close the connection at any time.
+        with contextlib.suppress(OSError):
             self.sock.sendall(data)
 
     def greet(self, plane: str = "control", secret: bytes = TOKEN.secret) -> bytes:
@@ -115,7 +116,8 @@ def greet_well(sock: socket.socket) -> None:
 PING_REQUEST = Request("", None, Ping())
 PIECE_REQUEST = Request("", None, GetPiece("a block", 0, 1))
 CALL = b"cmap_reduce\nrpc\n"
-FEW = 4  # handlers of the node under attack
+# Number of handlers in the node under attack.
+FEW = 4
 GREETING_SENT = Hand.frame(CONNECT, b"hmap-reduce/9 control " + b"1" * 32)
 
 Hands = Callable[[Address], Hand]
@@ -129,7 +131,8 @@ class Node:
 
     def __init__(self) -> None:
         self.handled: list[Message] = []
-        self.pause = self._may_answer = threading.Event()  # tests clear it to hold answers
+        # Tests clear this event to delay the node's responses.
+        self.pause = self._may_answer = threading.Event()
         self.pause.set()
         limits = ConnectionLimits(greeting_s_max=PATIENCE_S, frame_s_max=PATIENCE_S)
         self.transport = PyroTransport(

@@ -1,4 +1,4 @@
-"""Draws the cells of random tables: for each class, a function that takes a ``random.Random``."""
+"""Random cell generators for tables: one function per type, which takes a ``random.Random``."""
 
 from datetime import date, timedelta
 from decimal import Decimal

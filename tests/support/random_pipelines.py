@@ -1,11 +1,11 @@
-"""Random pipelines, each with what the same steps give on lists.
+"""Generates random pipelines, each with the expected result from running its steps on lists.
 
-Items are (key, number) pairs. Every function counts its calls, so the counters of a run show
-whether it was called once for each item. The number of calls is None if it is unknown: before a
-``limit``, and before a ``persist``, which is a job of its own.
+Items are (key, number) pairs. Every function counts its calls, so a run's counters show whether it
+was called once per item. The expected number of calls is None if it is unknown, which is the case
+before a ``limit``, and before a ``persist`` because that runs as a separate job.
 
-Each pipeline also draws its options: a cache, a seed, ``on_bad_record`` with functions that fail
-for some items, and limits for the calls of some steps.
+Each pipeline also gets random options: a cache, a seed, ``on_bad_record`` with functions that fail
+for some items, and call limits for some steps.
 """
 
 from __future__ import annotations
@@ -284,7 +284,7 @@ class _Drawer:
                     raise ValueError("a bad item")
                 yield item[0], item[1] + copy + 1
 
-        # With a seed, map_batches has stages of its own, and so other records.
+        # With a seed, map_batches runs in separate stages, whose input records are different.
         for _ in range(1 if "seed" in self.chosen else draw.randint(2, 4)):
             method = draw.choice(("map", "flat_map", "map_batches"))
             copies = 1 if method == "map" else draw.choice((1, 2))
@@ -388,7 +388,9 @@ class _Drawer:
             return item[1] if item[1] % 2 else None
 
         fold = digest if case.is_ordered else unordered_digest
-        choices = {  # each figure, and its result for the numbers of a group and for the odd ones
+        # Each aggregate, with a function that computes its expected result from all of a group's
+        # numbers and from its odd numbers.
+        choices = {
             "rows": (reducers.count, lambda numbers, odds: len(numbers)),
             "odds": ((odd, reducers.count), lambda numbers, odds: len(odds)),
             "total": ((odd, reducers.sum), lambda numbers, odds: sum(odds) if odds else None),

@@ -1,8 +1,8 @@
-"""The mark ``real_time``: a test whose outcome depends on real timeouts gets a second try.
+"""The ``real_time`` mark, which retries a failed test whose outcome depends on real timeouts.
 
-A machine that stands still for some seconds can fail such a test, through no fault of the code. If
-only such tests have failed, they run again at the end, in a new process, so that they share nothing
-with their first try. The summary names each of them. No other test is ever repeated.
+Such a test can fail without any bug if the machine stalls for a few seconds. If only marked tests
+have failed, they run again at the end in a new process, so that they share no state with their
+first run. The summary lists each of them. No other test is ever retried.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ def _repeatable(failures: list[pytest.TestReport]) -> dict[str, str]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
-    result = yield  # It raises if the run ends early, as with -x.
+    # The yield raises if the run stops early, for example with -x.
+    result = yield
     config = session.config
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     if terminal is None or hasattr(config, "workerinput"):

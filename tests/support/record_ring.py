@@ -1,4 +1,4 @@
-"""Replicas and proposers over a network in memory, without the rest of their nodes."""
+"""Record replicas and proposers on an in-memory network, without the rest of their nodes."""
 
 from __future__ import annotations
 
@@ -82,7 +82,8 @@ class RecordRing:
     ) -> None:
         self.timeout_s = timeout_s
         self.members_max = members_max
-        self.clock = Clock()  # of those who care for records
+        # A manually advanced clock, which drives the maintenance of records.
+        self.clock = Clock()
         self._make_store = make_store
         self.network = MemoryNetwork()
         self.nodes: list[RecordNode] = []

@@ -1,4 +1,4 @@
-"""Runs programs with the real code of earlier releases, and with this code."""
+"""Runs programs with the actual code of earlier releases, or with the current code."""
 
 from __future__ import annotations
 
@@ -53,7 +53,8 @@ def check_out(version: str, folder: Path) -> Path:
             )
         code.mkdir()
         subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
-        # An editable installation would lend it today's compiled part, which does not fit.
+        # Otherwise, an editable installation would supply the current C extension, which is
+        # incompatible with the old release.
         (code / "map_reduce/_kernel.py").write_text("raise ImportError")
     return code
 
@@ -77,7 +78,8 @@ class Versions:
             "XDG_STATE_HOME": str(self.folder / "state"),
             "XDG_CACHE_HOME": str(self.folder / "cache"),
         }
-        if version is not None:  # or each of its processes would compile it again
+        # Allow bytecode caching, so that not every process has to compile the release again.
+        if version is not None:
             environment.pop("PYTHONDONTWRITEBYTECODE", None)
         return subprocess.Popen(
             [sys.executable, *arguments],
@@ -106,7 +108,8 @@ class Versions:
     def node(self, version: str | None, *options: str, port: str = "0") -> Iterator[str]:
         """Run a node on the one data folder, and yield its address."""
         options += "--port", port, "--data-folder", str(self.folder / "data")
-        errors = sys.__stderr__.fileno()  # pytest shows its log if the test fails
+        # Send the node's log to stderr, which pytest shows if the test fails.
+        errors = sys.__stderr__.fileno()
         process = self.start(version, "-m", "map_reduce", "node", *options, errors=errors)
         assert process.stdout is not None
         try:

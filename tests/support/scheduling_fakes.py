@@ -1,8 +1,8 @@
-"""A cluster in a few dictionaries, for tests of the scheduler.
+"""A fake cluster made of a few dictionaries, for testing the scheduler.
 
-Nodes run nothing: a map output is the list of its split's sizes, and a reduce output names every
-(split, partition) that it was made of, so that a finished job can be checked for pieces that are
-missing, repeated or out of order. After every event the invariants are checked.
+The nodes run nothing. A map output is a list of sizes for its split, and a reduce output lists
+every (split, partition) that it was built from. This lets a test check a finished job for missing,
+duplicated or reordered segments. The invariants are checked after every event.
 """
 
 from __future__ import annotations
@@ -141,9 +141,12 @@ class FakeNode:
     running: dict[AttemptId, Work] = field(default_factory=dict)
     skipping: dict[AttemptId, Skipping] = field(default_factory=dict)
     outputs: dict[str, int] = field(default_factory=dict)  # name -> split
-    kept: dict[AttemptId, Outcome] = field(default_factory=dict)  # for another master
-    ends: dict[AttemptId, int | None] = field(default_factory=dict)  # records before which they end
-    rests: dict[AttemptId, Rest] = field(default_factory=dict)  # that they have given back
+    # The outcomes of finished attempts, retained in case another master takes over.
+    kept: dict[AttemptId, Outcome] = field(default_factory=dict)
+    # The exclusive end of each attempt's range of records or partitions, if it has one.
+    ends: dict[AttemptId, int | None] = field(default_factory=dict)
+    # The work that each attempt has returned to the scheduler.
+    rests: dict[AttemptId, Rest] = field(default_factory=dict)
 
 
 class FakeCluster:
@@ -162,17 +165,22 @@ class FakeCluster:
         self.starts: list[Start] = []
         self.all_starts: list[Start] = []
         self.stops: list[Stop] = []
-        self.withdrawals: list[Withdraw] = []  # to be answered
+        # The withdrawal requests that are awaiting a response.
+        self.withdrawals: list[Withdraw] = []
         self.shares: list[Share] = []
         self.events: list[Event] = []
         self.ending: JobEnd | None = None
         self.backups = 0
         self.writes_at_once = True
         self.mixed = False
-        self.unlisted_readers: set[Member] = set()  # they see the files, unknown to the client
-        self.useless: set[str] = set()  # names of map outputs
-        self.records: dict[str, range] = {}  # that map outputs are of, by name
-        self.batches: list[Commit] = []  # to be written
+        # Nodes that can read the input files, although the client does not know that.
+        self.unlisted_readers: set[Member] = set()
+        # The names of the map outputs that reduce rejects if they are mixed with others.
+        self.useless: set[str] = set()
+        # The range of records that each map output covers, by output name.
+        self.records: dict[str, range] = {}
+        # The commits that have not been written yet.
+        self.batches: list[Commit] = []
         self.all_batches: list[Commit] = []
 
     def feed(self, event: Event) -> tuple[SchedulerEffect, ...]:
@@ -230,7 +238,8 @@ class FakeCluster:
         """
         ledger, old = self.watch.ledger, self.scheduler
         if ledger.ending is not None:
-            return  # nothing is left to be taken over
+            # The job has finished, so there is nothing to take over.
+            return
         bounds = {"attempts_max": old.limits.attempts_max, "losses_max": old.limits.losses_max}
         bounds["backups"] = old.limits.backups
         self.scheduler = scheduler_of(

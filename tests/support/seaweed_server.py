@@ -1,4 +1,4 @@
-"""SeaweedFS as a second server of S3. ``scripts/suites/seaweedfs`` installs it."""
+"""Runs SeaweedFS as a second S3 implementation. ``scripts/suites/seaweedfs`` installs it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def seaweed_server(program: str, folder: Path) -> Iterator[S3Server]:
             eventually(lambda: _is_listening(ports["s3.port"]))
             server = S3Server(f"http://127.0.0.1:{ports['s3.port']}")
             yield server
-            del server.files  # with its connections
+            # Drop the file system client, to release its connections.
+            del server.files
         finally:
             connections.disconnect()
             process.kill()

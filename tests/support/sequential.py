@@ -1,4 +1,4 @@
-"""The plain sequential run that every job must equal."""
+"""A simple sequential implementation of MapReduce, as the reference for every job's result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The servers that tests of what steps mean share. Import all four fixtures into a conftest.py."""
+"""Servers shared by the tests of step semantics. Import all four fixtures into a conftest.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job on five simulated nodes, to which tests do what they like."""
+"""A job on five simulated nodes, into which tests inject their own faults."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Servers on this machine: a web server that can be slow, poor or broken, one of HDFS, and one of
-S3."""
+"""Local test servers: HDFS, S3, and a web server that can be slow, limited or broken."""
 
 from __future__ import annotations
 
@@ -84,7 +83,8 @@ class WebServer:
             do_HEAD = do_GET
 
             def handle(self) -> None:
-                with contextlib.suppress(ConnectionError):  # workers are ended at any time
+                # Workers can be terminated in the middle of a request.
+                with contextlib.suppress(ConnectionError):
                     super().handle()
 
             def log_message(self, format: str, *args: Any) -> None:
@@ -184,7 +184,8 @@ class WebServer:
         if fault == "truncated":
             data = data[: len(data) // 2]
             request.close_connection = True
-        with contextlib.suppress(ConnectionError):  # whoever asked has seen enough
+        # The client can disconnect as soon as it has read enough.
+        with contextlib.suppress(ConnectionError):
             if request.command != "HEAD":
                 request.wfile.write(data)
 
@@ -305,14 +306,16 @@ def s3_server() -> Iterator[S3Server]:
     try:
         host, port = server.get_host_and_port()
         connection = http.client.HTTPConnection(host, port)
-        connection.request("POST", "/moto-api/reset")  # it remembers the one before
+        # Moto's state is global, so clear any data from the previous server.
+        connection.request("POST", "/moto-api/reset")
         connection.getresponse().read()
         connection.close()
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("AWS_ENDPOINT_URL", f"http://{host}:{port}")
             made = S3Server(f"http://{host}:{port}")
             yield made
-            del made.files  # with its connections
+            # Drop the file system client, to release its connections.
+            del made.files
     finally:
         connections.disconnect()
         server.stop()

@@ -1,7 +1,7 @@
-"""Which tests apply to which system.
+"""Defines which tests run on which operating system.
 
-A test that needs more than every system has gets the mark ``posix`` or ``linux``. A whole file or
-folder is listed here instead, so that it is not even imported.
+A test that is not portable gets the ``posix`` or ``linux`` mark. Whole files and folders are listed
+here instead, so that they are not even imported on other systems.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Connect transports within one process: no sockets, the same guarantees.
+"""An in-process transport that gives the same guarantees as the real one, without sockets.
 
-Each message is encoded and decoded as if it was sent. So two nodes can never share a mutable object
-by accident, and an oversized or wrongly typed message fails here, too.
+Each message is encoded and decoded as if it were sent. Two nodes therefore never share a mutable
+object by accident, and an oversized or wrongly typed message fails here too.
 
-A handler runs in a thread of the answering transport, not in the caller's, because no call may
-exceed its deadline even if a handler does. Threads are started as needed, kept for later requests,
-and end at close. While a request is held, the caller's thread waits.
+A handler runs in a thread of the receiving transport, because a call must meet its deadline even if
+the handler does not. Threads are started on demand, reused for later requests, and stopped on
+close. While a request is held, the caller's thread waits.
 """
 
 from __future__ import annotations
@@ -108,8 +108,8 @@ class MemoryTransport:
         self._lock = threading.Lock()
         self.closed = False
         self._threads = DaemonThreadPool("map-reduce-handler", threads_max=HANDLERS_MAX)
-        self._open: set[_Exchange] = set()  # requests to this transport
-        self._asked: set[_Exchange] = set()  # requests of this transport
+        self._open: set[_Exchange] = set()  # incoming requests
+        self._asked: set[_Exchange] = set()  # outgoing requests
 
     @property
     def answers(self) -> bool:
@@ -194,7 +194,8 @@ class MemoryTransport:
             exchange.ended.wait(hold.hold_s)
         finally:
             hold.end()
-        exchange.ended.clear()  # the closed transport reports it itself
+        # Reset the event for the actual request. If a transport was closed, it reports that itself.
+        exchange.ended.clear()
         return time.monotonic() - start_s
 
     def take(self, exchange: _Exchange) -> None:
@@ -231,6 +232,7 @@ class MemoryTransport:
         assert self._handler is not None
         reply = answer(self._handler, exchange.request, THIS_PROCESS)
         with self._lock:
-            if not self.closed:  # otherwise, the caller knows already
+            # If the transport was closed, the caller has already been notified.
+            if not self.closed:
                 exchange.reply = reply
         exchange.ended.set()

@@ -1,6 +1,6 @@
-"""The ways in which tests wait if there is no event to wait for. Functions in workers can use them.
+"""Helpers for waiting when there is no event to wait for. They also work inside workers.
 
-No other module of the tests sleeps; ``tests/project/test_tidy.py`` holds that.
+No other test module may sleep, which ``tests/project/test_tidy.py`` enforces.
 """
 
 import threading
