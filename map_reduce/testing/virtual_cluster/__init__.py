@@ -4,10 +4,10 @@ All simulated nodes run in the test's process.
 
 Read in this order::
 
-    world.py      hosts, the network and the clock
-    plan.py       the faults of a run, drawn from a seed
-    driver.py     executes the effects of a node's steps in that world
-    node.py       a node with its masters and attempts; pool.py stands in for its workers
-    work.py       what attempts compute; cluster.py has the state that all nodes share
+    world.py      simulates hosts, the network and the clock
+    plan.py       generates the faults of a run from a seed
+    driver.py     executes the effects of a node's procedures in virtual time
+    node.py       assembles a node with its masters and task runner; pool.py fakes its workers
+    work.py       computes the outcomes of attempts; cluster.py holds the nodes' shared state
     run.py        runs one plan, and checks the outcome
 """
