@@ -1,25 +1,26 @@
-# One node of a cluster.
+# Image for one node of a cluster.
 #
 #   docker build -t map-reduce .
 #   docker run --rm map-reduce --help
 #
-# scripts/batch_run starts several of them with their certificates; compose.yaml and
-# docs/operating/installing-by-hand.md show other ways.
-# The Python of all nodes and clients must be of the same minor version.
+# scripts/batch_run starts several nodes with their certificates. For other ways to start them, see
+# compose.yaml and docs/operating/installing-by-hand.md. All nodes and clients must use the same
+# minor version of Python.
 ARG PYTHON_IMAGE=python:3.11-slim
 
-# What installing needs stays in this stage.
+# Build tools stay in this stage, and are not copied into the final image.
 FROM ${PYTHON_IMAGE} AS build
 RUN python3 -m venv /opt/map-reduce
 ENV PATH=/opt/map-reduce/bin:$PATH
 WORKDIR /build
 COPY constraints.txt requirements-dev.txt ./
-# Pinned among the tools: a container can make certificates too (compose.yaml), and has /metrics.
+# Containers also create certificates (compose.yaml) and serve /metrics. The packages for these
+# features are pinned in requirements-dev.txt.
 RUN pip install --no-cache-dir --disable-pip-version-check -r constraints.txt \
     && pip install --no-cache-dir --disable-pip-version-check -c requirements-dev.txt \
         cryptography prometheus-client
-# The compiled part is optional (docs/decisions/0011-compiled-loops.md): without a compiler to be had,
-# the package does the same without it.
+# The C extension is optional (docs/decisions/0011-compiled-loops.md). If no compiler is available,
+# the package produces the same results in pure Python.
 RUN command -v gcc >/dev/null \
     || { apt-get update -qq && apt-get install -y -qq --no-install-recommends gcc libc6-dev; } \
     || echo 'No C compiler: going on without the compiled part.'
@@ -36,7 +37,7 @@ COPY --from=build /opt/map-reduce /opt/map-reduce
 ENV PATH=/opt/map-reduce/bin:$PATH PYTHONUNBUFFERED=1 \
     MR_PORT=9000 MR_DATA_FOLDER=/data MR_CERTS_FOLDER=/certs
 
-# A volume that is new takes over the owner of the folder it is mounted on.
+# A new volume inherits the owner of the directory on which it is mounted.
 RUN useradd --create-home --uid 1000 node \
     && mkdir /data /certs && chown node: /data /certs && chmod 700 /data /certs
 USER node
@@ -44,7 +45,7 @@ WORKDIR /home/node
 VOLUME /data
 EXPOSE 9000
 
-# A node that is told to stop hands over what it keeps first: give it time (docker stop -t 30).
+# A node hands over its data before it exits, so allow it enough time (docker stop -t 30).
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=30s --timeout=10s --start-period=20s --retries=3 CMD ["map-reduce", "ping"]
 

@@ -1,8 +1,8 @@
-"""Build the compiled part; all metadata is in pyproject.toml.
+"""Build the C extension. All package metadata is in pyproject.toml.
 
 The extension is optional. Without a compiler or Python's headers, the package is installed without
-it, and does the same work in Python (map_reduce/util/native.py). So it is on free-threaded Python,
-because the extension relies on the GIL.
+it, and does the same work in Python (map_reduce/util/native.py). The extension is also omitted on
+free-threaded Python, because it relies on the GIL.
 """
 
 import shutil
@@ -14,7 +14,8 @@ from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 MSVC_FLAGS = ["/std:c11", "/utf-8"]
-OTHER_FLAGS = ["-O3", "-fvisibility=hidden"]  # without -O3, counting line ends is not vectorised
+# Without -O3, the loop that counts line feeds is not vectorised.
+OTHER_FLAGS = ["-O3", "-fvisibility=hidden"]
 
 
 class BuildWithFlags(build_ext):
@@ -25,12 +26,13 @@ class BuildWithFlags(build_ext):
 
 
 class BuildWithSources(build_py):
-    """Put the C sources into the package, so that ``map-reduce up`` can send them to hosts."""
+    """Copy the C sources into the package, so that ``map-reduce up`` can send them to hosts."""
 
     def run(self) -> None:
         super().run()
         target = f"{self.build_lib}/map_reduce/_kernel_sources"
-        shutil.rmtree(target, ignore_errors=True)  # an earlier build can have other files
+        # Remove any stale files from an earlier build.
+        shutil.rmtree(target, ignore_errors=True)
         shutil.copytree("native", target, ignore=shutil.ignore_patterns("*[!ch]"))
 
 

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# The step "clone" of .ci/run: the README's commands in a clone that nobody has set up, from a folder
-# that is not the clone. Sourced by it, not run. The first command that fails ends the step.
+# The "clone" step of .ci/run, which sources this file. It runs the README's commands in a fresh
+# clone, from a working directory outside the clone. The first failing command aborts the step.
 
 clone=$WORK/clone
 git clone --quiet --no-hardlinks "$ROOT" "$clone"

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Installs the programs that the steps of .ci/run need. Sourced by it, not run.
+# Installs the programs that the CI steps need. .ci/run sources this file.
 
 apt_install() {
     local sudo=
@@ -16,21 +16,21 @@ apt_install() {
 
 install_basics() {
     local bare
-    # In a shell of its own, because find_python ends its shell if it finds no Python.
+    # Use a subshell, because find_python exits if it finds no Python.
     if ! (find_python); then
         bare=$(describe_python python3) || true
         case $bare in
             "bare "*) apt_install "python${bare:5:4}-venv" || apt_install python3-venv ;;
             *) apt_install python3 python3-venv ;;
-        esac || true # The next find_python says what is missing.
+        esac || true # The next find_python call reports what is missing.
     fi
     command -v git >/dev/null || apt_install git || say 'No git'
-    # For the compiled part, which the package does without if this fails.
+    # The compiler is needed only for the optional C extension, so a failure is not fatal.
     command -v cc >/dev/null || apt_install gcc libc6-dev python3-dev || say 'No C compiler'
 }
 
-# Debian and Ubuntu build their Python with profile-guided optimization. The default build of pyenv
-# lacks it, and needs far longer for the tests.
+# Prefer the system Python, which Debian and Ubuntu build with profile-guided optimization. pyenv's
+# default build is not optimized in this way, and runs the tests much more slowly.
 prefer_system_python() {
     local python=/usr/bin/python3 name
     command -v apt-get >/dev/null || return 0
@@ -39,7 +39,8 @@ prefer_system_python() {
         "bare "*) apt_install python3-venv python3-dev || return 0 ;;
         *) return 0 ;;
     esac
-    mkdir "$WORK/bin" # so that no other program of /usr/bin moves to the front
+    # Use a separate directory, so that the rest of /usr/bin does not move to the front of PATH.
+    mkdir "$WORK/bin"
     for name in python3 "$(basename "$(readlink -f $python)")"; do
         printf '#!/bin/sh\nexec %s "$@"\n' $python >"$WORK/bin/$name"
         chmod +x "$WORK/bin/$name"
@@ -47,14 +48,15 @@ prefer_system_python() {
     PATH=$WORK/bin:$PATH
 }
 
-# For the chosen steps. If an installation fails, its step says that it is skipped.
+# Install programs for the selected steps. If an installation fails, its step reports a skip.
 install_programs() (
     set +e
     if is_chosen browser; then command -v chromium >/dev/null || apt_install chromium; fi
     if is_chosen windows; then command -v wine >/dev/null || apt_install wine wine64; fi
     if is_chosen arm64; then install_arm64_tools; fi
     if is_chosen hadoop || is_chosen spark; then install_java; fi
-    if is_chosen ssh || is_chosen slurm || is_chosen dask || is_chosen ray; then # They make networks.
+    # These steps create network namespaces.
+    if is_chosen ssh || is_chosen slurm || is_chosen dask || is_chosen ray; then
         PATH=$PATH:/usr/sbin command -v ip >/dev/null || apt_install iproute2
     fi
     if is_chosen ssh; then install_ssh_server; fi
@@ -64,7 +66,7 @@ install_programs() (
     done
 )
 
-# Without its recommended packages, qemu is not registered with the kernel.
+# Omitting qemu's recommended packages avoids registering it with the kernel.
 install_arm64_tools() {
     command -v qemu-aarch64 >/dev/null && command -v aarch64-linux-gnu-gcc >/dev/null &&
         [ -e /usr/aarch64-linux-gnu/include/stdio.h ] ||
@@ -76,13 +78,13 @@ install_java() {
         apt_install default-jre-headless libjersey1-servlet-java
 }
 
-# The test starts servers of its own. While the file below exists, the system's does not start.
+# The tests start their own ssh servers. The marker file keeps the system's sshd from starting.
 install_ssh_server() {
     [ "$(id -u)" = 0 ] && [ ! -x /usr/sbin/sshd ] || return 0
     mkdir -p /etc/ssh && touch /etc/ssh/sshd_not_to_be_run && apt_install openssh-server
 }
 
-# Few systems have the newest versions yet; conda-forge has them.
+# Install from conda-forge, because few distributions package the newest Python versions yet.
 install_python() {
     [ -z "$(python_of_version "$1")" ] && command -v micromamba >/dev/null || return 0
     say "Installing with micromamba: Python $1"

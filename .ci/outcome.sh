@@ -1,7 +1,7 @@
 # shellcheck shell=bash
-# Judges a step of .ci/run by its status and its output. Sourced by it, not run.
+# Determines a CI step's outcome from its exit status and output. .ci/run sources this file.
 
-# list_skips STEP LOG: what pytest and the scripts have skipped, one on each line.
+# list_skips STEP LOG: print the skips that pytest and the scripts reported, one per line.
 list_skips() {
     LC_ALL=C sed -nE "s/^(SKIPPED \[[0-9]+\]|==> (PARTLY )?SKIPPED:) /$1: /p" "$2"
 }

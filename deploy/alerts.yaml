@@ -1,4 +1,4 @@
-# For Prometheus: alerts for all problems that `map-reduce ring` reports, and for nodes that do not answer.
+# Prometheus alerts for unresponsive nodes, and for every problem that `map-reduce ring` reports.
 groups:
   - name: map-reduce
     rules:

@@ -1,4 +1,4 @@
-# A cluster of five nodes on Kubernetes. Before it:
+# A five-node cluster on Kubernetes. To deploy it:
 #
 #   map-reduce certs init --folder certs
 #   map-reduce certs issue node --folder certs \
@@ -8,17 +8,17 @@
 #   kubectl rollout status statefulset/map-reduce
 #   kubectl exec map-reduce-0 -- map-reduce ring --address map-reduce-0.map-reduce:9000 --nodes 5 --wait 300
 #
-# After scaling down, run `ring` with --accept. The certificate is for up to ten pods; issue one for
-# more before scaling further. A pod is known to the others by its own name, which stays when it moves.
-# Build the image and push it to where the cluster can pull it from, and name it below. A cluster on
-# your own machine can load it directly:
+# After scaling down, run `ring` with --accept. The certificate covers up to ten pods, so issue a
+# new one before scaling further. Pods address each other by name, and a pod keeps its name when it
+# is rescheduled. Build the image, push it to a registry that the cluster can pull from, and set its
+# name below. A cluster on your own machine can load the image directly:
 #
 #   kind load docker-image map-reduce
 #   minikube image load map-reduce
 #   docker save map-reduce | sudo k3s ctr images import -
 #
-# A node has a worker for each processor of its limit; MR_WORKER_MEMORY_MB_MAX is the memory of each.
-# If the pod's memory is nearly full, the node ends the worker that uses most.
+# A node starts one worker per CPU of its limit, and MR_WORKER_MEMORY_MB_MAX limits each worker's
+# memory. If the pod is nearly out of memory, the node terminates the worker that uses the most.
 apiVersion: v1
 kind: Service
 metadata:
@@ -27,7 +27,7 @@ metadata:
     app: map-reduce
 spec:
   clusterIP: None
-  # Nodes find each other before they are in a ring.
+  # Nodes must be able to find each other before they have formed a ring and become ready.
   publishNotReadyAddresses: true
   selector:
     app: map-reduce
@@ -64,7 +64,7 @@ spec:
         app: map-reduce
     spec:
       terminationGracePeriodSeconds: 30
-      # Nodes ask nothing of Kubernetes, and run code of users.
+      # Nodes run user code and never call the Kubernetes API, so they get no credentials.
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -75,7 +75,7 @@ spec:
       containers:
         - name: node
           image: map-reduce
-          imagePullPolicy: IfNotPresent # a loaded image is in no registry
+          imagePullPolicy: IfNotPresent # a locally loaded image is not in any registry
           args:
             - node
             - --found
@@ -110,14 +110,14 @@ spec:
               port: metrics
             periodSeconds: 10
             timeoutSeconds: 10
-          # A frozen node still accepts connections: it is to answer.
+          # Use an HTTP probe, because a frozen node still accepts TCP connections.
           livenessProbe:
             httpGet:
               path: /alive
               port: metrics
             periodSeconds: 30
             timeoutSeconds: 20
-          # At first it waits until its name is known, for up to a minute, and for the others.
+          # At startup, a node waits up to a minute for its name to resolve, and then for its peers.
           startupProbe:
             httpGet:
               path: /alive

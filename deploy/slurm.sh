@@ -3,8 +3,8 @@
 #
 #   sbatch --nodes=4 --cpus-per-task=16 --mem=64G deploy/slurm.sh python word_count.py
 #
-# The work is done by the script that `map-reduce slurm-script` prints, map_reduce/cli/slurm.sh.
-# sbatch reads options only from the file that it is given, so they are repeated here.
+# This file only runs the script that `map-reduce slurm-script` prints (map_reduce/cli/slurm.sh).
+# sbatch reads options only from the submitted file, so they are repeated here.
 #SBATCH --job-name=map-reduce
 #SBATCH --ntasks-per-node=1
 #SBATCH --no-kill

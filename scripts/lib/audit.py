@@ -1,9 +1,10 @@
-"""Look for known vulnerabilities in our dependencies, and for secrets in the repository.
+"""Scan the dependencies for known vulnerabilities, and the repository for secrets.
 
     python scripts/lib/audit.py
 
-scripts/check runs this. It exits with 1 if it has found something, or if a tool has failed. The
-vulnerabilities come from a service on the internet; if that is out of reach, one line says so.
+scripts/check runs this script. It exits with status 1 if it finds a problem or if a tool fails.
+Vulnerability data comes from an online service. If that service is unreachable, the script reports
+the check as skipped.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 TOOL_S_MAX = 1800
 GUESSES = ("Base64HighEntropyString", "HexHighEntropyString", "KeywordDetector")
-"""Detectors that take digests, and words such as token, for secrets."""
+"""Heuristic detectors that are disabled, because they flag digests and words such as "token"."""
 
 SCANNED_COMMIT = "efea5b5c"
 """A commit whose files hold no secret. Scanning all files takes minutes, so only those that differ
@@ -31,11 +32,12 @@ def main() -> int:
 
 
 def find_vulnerabilities() -> list[str]:
-    """Audit the versions in constraints.txt."""
+    """Return the known vulnerabilities of the versions pinned in constraints.txt."""
     flags = ["--no-deps", "--disable-pip", "--format", "json", "--progress-spinner", "off"]
     done = run(sys.executable, "-m", "pip_audit", "--requirement", "constraints.txt", *flags)
     if not done.stdout:
-        # pip-audit has the same status for all failures, so only its text shows a missing network.
+        # pip-audit uses one exit status for all failures, so detect network errors from its
+        # message.
         if not any(word in done.stderr for word in ("requests.exceptions", "Could not connect")):
             return [f"pip-audit has failed: {done.stderr}"]
         print("==> PARTLY SKIPPED: vulnerabilities in all packages: no service answers")
@@ -51,9 +53,10 @@ def find_vulnerabilities() -> list[str]:
 
 
 def find_secrets() -> list[str]:
-    """Scan the files in git. A line that only looks like a secret has a pragma that says so."""
+    """Scan the files tracked by git for secrets. False positives are marked with a pragma."""
     changed = run("git", "diff", "--name-only", "--diff-filter=d", "-z", SCANNED_COMMIT)
-    # A shallow clone lacks that commit. Without paths, detect-secrets scans all files.
+    # In a shallow clone, the commit is missing and the list is empty, so detect-secrets scans all
+    # files.
     paths = changed.stdout.split("\0")[:-1]
     flags = [part for name in GUESSES for part in ("--disable-plugin", name)]
     done = run(sys.executable, "-m", "detect_secrets", "scan", "--no-verify", *flags, *paths)

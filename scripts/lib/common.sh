@@ -1,13 +1,13 @@
 # shellcheck shell=bash
-# What all scripts share: finding a Python, and keeping the virtual environment.
-# Sourced, not run. Written for bash 3.2 and the tools of BSD, which macOS has.
+# Shared by all scripts: finds a Python interpreter, and maintains the virtual environment. Source
+# this file instead of running it. It must work with bash 3.2 and BSD tools, as on macOS.
 #
-#   PYTHON=...   the interpreter to make the environment with (default: the first suitable one)
-#   VENV=...     where the environment is (default: .venv in the clone)
+#   PYTHON=...   the interpreter that creates the environment (default: the first suitable one)
+#   VENV=...     the environment's location (default: .venv in the clone)
 #
-# An environment is installed into only when it has to be: its stamp names the Python version,
-# the folder of the clone and a checksum of the files that say what to install. While those are
-# the same, nothing here touches the network, or starts pip at all.
+# Packages are installed only when necessary. An environment's stamp file records the Python
+# version, the clone's path and a checksum of the files that determine what is installed. While the
+# stamp matches, nothing here accesses the network or runs pip.
 
 set -euo pipefail
 
@@ -15,8 +15,11 @@ ROOT=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/../.." && pwd -P)
 VENV=${VENV:-.venv}
 case $VENV in /*) ;; *) VENV=$ROOT/$VENV ;; esac
 VENV_PYTHON=$VENV/bin/python
-unset PYTHONDONTWRITEBYTECODE # else each of the many processes here would compile the package anew
-STATE=$ROOT/.venv-state # the lock and pip's log; beside the environments, as one is made anew
+# Without bytecode caching, each of the many subprocesses would recompile the package.
+unset PYTHONDONTWRITEBYTECODE
+# The lock file and pip's log are stored outside the environments, which can be deleted and
+# recreated.
+STATE=$ROOT/.venv-state
 
 say() { printf '==> %s\n' "$*" >&2; }
 
@@ -25,17 +28,18 @@ fail() {
     exit 1
 }
 
-# The path without the clone's, for messages and hints.
+# Print a path relative to the clone, for use in messages.
 short() { printf '%s' "${1#"$ROOT"/}"; }
 
-# Addresses of package indexes have no business in a log that others read.
+# Mask URLs and host names, so that the addresses of package indexes do not leak into shared logs.
 mask_addresses() {
     LC_ALL=C sed -E -e 's#[a-z+]+://[^] ,;<>)"'\'']+#<address>#g' -e "s#host='[^']*'#host=<address>#g" \
         -e 's#([A-Za-z0-9-]+\.)+(com|dev|io|local|internal|net|org)([^A-Za-z0-9_ ][^ ]*|( )|$)#<address>\4#g'
 }
 
-# ok|old|bare, version and path of an interpreter; fails where it does not run, as the stand-ins
-# that version managers put into PATH may not. "bare" is one that cannot make environments.
+# Print an interpreter's state (ok, old or bare), version and path. A "bare" interpreter cannot
+# create virtual environments. Fail if the interpreter does not run, which can happen with the shims
+# that version managers put on PATH.
 describe_python() {
     "$1" -c '
 import sys
@@ -60,7 +64,7 @@ python_candidates() {
     managed_pythons '3.1[0-5]'
 }
 
-# Interpreters that pyenv keeps, whether or not it has them in PATH: managed_pythons VERSION.
+# managed_pythons VERSION: list the interpreters that pyenv manages, even if they are not on PATH.
 managed_pythons() {
     local path
     for path in "${PYENV_ROOT:-${HOME:-/nonexistent}/.pyenv}"/versions/$1*/bin/python; do
@@ -68,8 +72,8 @@ managed_pythons() {
     done
 }
 
-# The first interpreter of exactly this version, such as 3.12, that runs and can make
-# environments; nothing where there is none.
+# Print the first working interpreter of exactly this version, such as 3.12, that can create virtual
+# environments. Print nothing if there is none.
 python_of_version() {
     local candidate description
     while read -r candidate; do
@@ -86,7 +90,7 @@ python_of_version() {
     )
 }
 
-# Sets FOUND_PYTHON and FOUND_VERSION, or ends with a message that says what to install.
+# Set FOUND_PYTHON and FOUND_VERSION, or exit with a message that says what to install.
 find_python() {
     local candidate description state version path bare='' old='' seen=''
     while read -r candidate; do
@@ -120,14 +124,14 @@ environment_version() {
     "$VENV_PYTHON" -c 'import sys; sys.stdout.write("%d.%d.%d" % sys.version_info[:3])' 2>/dev/null
 }
 
-# What an environment of this Python version would be installed from.
+# Print the stamp that an up-to-date environment of this Python version would have.
 stamp_of() {
     printf '%s %s ' "$1" "$ROOT"
     (cd "$ROOT" && cat pyproject.toml setup.py native/* constraints.txt \
         requirements-dev.txt | cksum)
 }
 
-# Whether VENV's interpreter runs, and is of the version of PYTHON where that is given.
+# Succeed if VENV's interpreter runs and, if PYTHON is set, has the same version as PYTHON.
 environment_fits() {
     local description
     [ "$(cat "$VENV/.state" 2>/dev/null || echo made)" = made ] || return 1
@@ -145,8 +149,9 @@ is_prepared() {
         [ "$(cat "$VENV/.installed-$1" 2>/dev/null)" = "$(stamp_of "$HAVE_VERSION")" ]
 }
 
-# Locks an open file as soon as nobody else has it: lock PYTHON DESCRIPTOR WHAT, where others
-# are "another script that WHAT". It is the open file's, so it ends with this script, however that ends.
+# lock PYTHON DESCRIPTOR WHAT: wait for an exclusive lock on an open file. WHAT completes the
+# message "Waiting for another script that ...". The lock belongs to the open file, so it is
+# released however this script exits.
 lock() {
     "$1" -c '
 import fcntl, sys, time
@@ -168,7 +173,7 @@ while True:
 ' "$2" "$3" || exit 1
 }
 
-# One installation at a time in a clone.
+# Allow only one installation at a time in each clone.
 take_lock() {
     mkdir -p "$STATE"
     exec 9>"$STATE/lock"
@@ -177,7 +182,7 @@ take_lock() {
 
 release_lock() { exec 9>&-; }
 
-# logged WHAT COMMAND...: run quietly, and show the end of what it wrote only if it fails.
+# logged WHAT COMMAND...: run a command quietly, and show the end of its output only if it fails.
 logged() {
     local what=$1 log=$STATE/install.log
     shift
@@ -204,21 +209,24 @@ make_environment() {
 install_package() {
     local wanted=$1 what=$2 compile=--compile pip=("$VENV_PYTHON" -m pip)
     shift 2
-    if ! "$VENV_PYTHON" -c 'import pip' 2>/dev/null; then # an environment made by other means
+    if ! "$VENV_PYTHON" -c 'import pip' 2>/dev/null; then # the environment was created by another tool
         logged "Installing pip" "$VENV_PYTHON" -m ensurepip
     fi
     pip+=(install --quiet --disable-pip-version-check --no-input)
     if [ "$wanted" != constraints.txt ]; then
-        compile=--no-compile # most modules of these hundred packages are never imported
-        # The pip that comes with an older Python has no --group, and takes three times as long.
+        # Skip bytecode compilation, because most modules of the development tools are never
+        # imported.
+        compile=--no-compile
+        # The pip bundled with older Python versions does not support --group, and is three times
+        # slower.
         "${pip[@]}" $compile 'pip>=25.1' >/dev/null 2>&1 </dev/null 9>&- ||
             say "Could not install pip 25.1 or newer, which dependency groups need"
     fi
     logged "Installing map-reduce $what" "${pip[@]}" "$compile" --constraint "$wanted" "$@"
 }
 
-# prepare core|certs|test|browser|dev|docs|dask: afterwards VENV holds the package and the extra or
-# dependency group of that name; ci: all of these.
+# prepare core|certs|test|browser|dev|docs|dask: ensure that VENV contains the package and the extra
+# or dependency group of that name. "prepare ci" installs all of them.
 prepare() {
     local extra=$1 has all='core certs test dev'
     case $OSTYPE in
@@ -227,7 +235,7 @@ prepare() {
     if is_prepared "$extra"; then return; fi
     find_python
     take_lock
-    if ! is_prepared "$extra"; then # another script may have done it meanwhile
+    if ! is_prepared "$extra"; then # another script may have installed it while we waited
         if ! environment_fits; then make_environment; fi
         cd "$ROOT"
         case $extra in

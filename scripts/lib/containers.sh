@@ -1,21 +1,21 @@
 # shellcheck shell=bash
-# What the scripts share that run nodes in containers. Sourced after common.sh, not run.
+# Shared by the scripts that run nodes in containers. Source this file after common.sh.
 #
-# Everything that is made here carries the label map-reduce.cluster=NAME, and only what carries
-# it is ever stopped or removed.
+# The scripts label everything they create with map-reduce.cluster=NAME, and never stop or remove
+# anything without that label.
 #
-#   MR_IMAGE=map-reduce                    the image's name
-#   MR_PYTHON_IMAGE=python:X.Y-slim        what it is built on (default: the Python of this machine)
-#   MR_NETWORK=distributed                 the network, made where it is missing, with
+#   MR_IMAGE=map-reduce                    the image name
+#   MR_PYTHON_IMAGE=python:X.Y-slim        the base image (default: this machine's Python version)
+#   MR_NETWORK=distributed                 the network, which is created if it does not exist
 #   MR_SUBNET=172.18.0.0/16 MR_IP_RANGE=172.18.1.0/25 MR_GATEWAY=172.18.1.254
-#                                          or, if others have these addresses, with 172.28.0.0/16 …
+#                                          its addresses; if the defaults are taken, 172.28.0.0/16 …
 #   MR_NODE_PORT=9000                      the port of every node
-#   MR_CONTAINERS_FOLDER=...               where certificates are kept (default: in the state folder)
-#   MR_BUILD_OPTIONS=... MR_RUN_OPTIONS=...   further options of docker build and docker create
-#   DOCKER=docker                          the client's command
+#   MR_CONTAINERS_FOLDER=...               where certificates are stored (default: in the state folder)
+#   MR_BUILD_OPTIONS=... MR_RUN_OPTIONS=...   extra options for docker build and docker create
+#   DOCKER=docker                          the client command
 
-# With sudo, go on as the user who called it, in the engine's group: what is made here belongs to them
-# then, and their programs find the cluster.
+# Under sudo, re-run as the invoking user with the Docker socket's group added. The created files
+# then belong to that user, so the user's programs can find the cluster.
 ENGINE_SOCKET=${DOCKER_HOST:-unix:///var/run/docker.sock}
 ENGINE_SOCKET=${ENGINE_SOCKET#unix://}
 if [ "$(id -u)" = 0 ] && [ "${SUDO_UID:-0}" != 0 ] && [ -S "$ENGINE_SOCKET" ] &&
@@ -37,22 +37,22 @@ STATE_FOLDER=${XDG_STATE_HOME:-$HOME/.local/state}/map-reduce
 FOLDER=${MR_CONTAINERS_FOLDER:-$STATE_FOLDER/containers}
 LABEL=map-reduce.cluster
 STOP_S_MAX=30
-ENGINE_S_MAX=60  # that an engine may take to restart
-RESTART_S_MAX=10 # in which no container runs, until the cluster has ended
+ENGINE_S_MAX=60  # time allowed for the Docker engine to restart
+RESTART_S_MAX=10 # time without a running container after which the cluster counts as stopped
 
-# Of containers that a script removes when they have ended. The engine's own --rm can take a container
-# that is restarted for one that has ended.
+# Label for containers that a script removes once they have exited. Docker's own --rm can mistake a
+# restarting container for one that has exited.
 REMOVED=map-reduce.ended=remove
 NODES_MAX=200
 
-# Settings of the scripts, which mean nothing inside a container.
+# Variables that configure these scripts, and are not forwarded to the containers.
 OURS='MR_IMAGE|MR_PYTHON_IMAGE|MR_NETWORK|MR_SUBNET|MR_IP_RANGE|MR_GATEWAY|MR_NODE_PORT|MR_CONTAINERS_FOLDER|MR_BUILD_OPTIONS|MR_RUN_OPTIONS|MR_CLUSTER_ID|MR_HOST|MR_PORT|MR_CERTS_FOLDER|MR_DATA_FOLDER'
 
 usage() { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0"; }
 
 docker_quietly() { "$DOCKER" "$@" >/dev/null 2>&1; }
 
-# Ends with a message that says what to do, unless an engine answers.
+# Exit with troubleshooting instructions unless a Docker engine responds.
 need_engine() {
     local told
     command -v "$DOCKER" >/dev/null ||
@@ -86,14 +86,15 @@ check_count() {
 
 container_of() { printf 'map-reduce-%s-%d' "$1" "$2"; }
 
-# Names of the cluster's containers, running or not, in order: containers_of NAME [filters...]
+# containers_of NAME [filters...]: list the cluster's containers in order, including stopped ones.
 containers_of() {
     local name=$1
     shift
     "$DOCKER" ps --all --filter "label=$LABEL=$name" "$@" --format '{{.Names}}' | sort -V
 }
 
-# Goes on when no other script of this user chooses addresses; release_turn lets the next one.
+# Take a lock, so that only one of this user's scripts allocates addresses at a time. release_turn
+# releases it.
 take_turn() {
     mkdir -p "$FOLDER"
     exec 8>"$FOLDER/lock"
@@ -102,7 +103,7 @@ take_turn() {
 
 release_turn() { exec 8>&-; }
 
-# Takes over the addresses of the network; fails where it is missing.
+# Read SUBNET, IP_RANGE and GATEWAY from the existing network. Fail if the network does not exist.
 know_network() {
     local found
     found=$("$DOCKER" network inspect --format \
@@ -112,7 +113,7 @@ know_network() {
         fail "the network '$NETWORK' has no addresses of IPv4; name another by MR_NETWORK=..."
 }
 
-# The network, with the first subnet that nobody has, unless one is asked for.
+# Create the network if it is missing, on the requested subnet or else the first free one.
 make_network() {
     local wanted="${MR_SUBNET:-}${MR_IP_RANGE:-}${MR_GATEWAY:-}" number log=''
     if know_network; then
@@ -132,15 +133,15 @@ make_network() {
             return
         fi
         if [ -n "$wanted" ]; then break; fi
-        case $log in *overlap*) ;; *) break ;; esac # with another network
+        case $log in *overlap*) ;; *) break ;; esac # retry only if the subnet is taken
     done
     fail "the network $NETWORK could not be made: $(printf '%s' "$log" | tail -n 1)." \
         "Where the subnet is in use, name another, as in: MR_SUBNET=172.27.0.0/16" \
         "MR_IP_RANGE=172.27.1.0/25 MR_GATEWAY=172.27.1.254 $0 ..."
 }
 
-# The first COUNT addresses of the range that nobody has, not even a container that is stopped:
-# free_addresses COUNT
+# free_addresses COUNT: print the first COUNT unused addresses in the range. Addresses assigned to
+# stopped containers count as used.
 free_addresses() {
     local taken fixed
     taken=$("$DOCKER" network inspect --format \
@@ -179,7 +180,7 @@ build_image() {
     fi
 }
 
-# Settings of this shell that nodes are to have too, as arguments of docker create.
+# Print the docker create arguments that forward this shell's MR_* settings to the nodes.
 environment_options() {
     local setting
     while IFS= read -r -d '' setting; do
@@ -187,15 +188,16 @@ environment_options() {
     done < <(env -0 | grep -zE '^MR_[A-Z_]+=' | grep -zvE "^($OURS)=" || true)
 }
 
-# Puts a folder of certificates into a container that does not run yet, as the user of the image.
+# Copy a certificate folder into a container, with the image's user as its owner.
 give_certificates() {
     local container=$1 folder=$2
     tar -C "$folder" --owner=1000 --group=1000 --numeric-owner -c . |
         "$DOCKER" cp - "$container:/certs" >/dev/null
 }
 
-# Makes the certificates of nodes anew, and the client's where it is asked for, by one process, and
-# the cluster's authority where it is missing: issue_certificates NAME [client] [NUMBER ADDRESS]...
+# issue_certificates NAME [client] [NUMBER ADDRESS]...: issue new certificates for the nodes, and
+# for the client if requested, all in one process. Create the cluster's certificate authority if it
+# is missing.
 issue_certificates() {
     mkdir -p "$FOLDER/$1"
     chmod 700 "$FOLDER/$1"
@@ -223,7 +225,8 @@ for number, address in zip(wanted[::2], wanted[1::2]):
 ' "$FOLDER/$1" "$@" || exit 1
 }
 
-# Renews what ends within a month, on nodes that run, too: renew_certificates NAME
+# renew_certificates NAME: renew certificates that expire within a month, including on running
+# nodes.
 renew_certificates() {
     local renewed
     "$VENV/bin/map-reduce" certs renew --folder "$FOLDER/$1" --days 3650 | sed 's/^[^:]*: //' |
@@ -237,8 +240,8 @@ renew_certificates() {
         done
 }
 
-# A node, whose certificate is there, created and started: create_node NAME NUMBER ADDRESS OPTIONS...
-# -- JOIN... with options of docker create, and the HOST:PORT of others.
+# create_node NAME NUMBER ADDRESS OPTIONS... -- JOIN...: create and start a node whose certificate
+# has been issued. OPTIONS are passed to docker create, and each JOIN is a peer's HOST:PORT.
 create_node() {
     local name=$1 number=$2 address=$3 options=(--init) joins=() container
     container=$(container_of "$name" "$number")
@@ -261,7 +264,8 @@ create_node() {
     "$DOCKER" start "$container" >/dev/null
 }
 
-# Eight at a time, each in a shell of its own; ends where one fails: in_parallel COMMAND ARGUMENT...
+# in_parallel COMMAND ARGUMENT...: run COMMAND on each argument in a subshell, eight at a time. Exit
+# if any run fails.
 in_parallel() {
     local command=$1 argument pid pids=()
     shift
@@ -276,13 +280,14 @@ in_parallel() {
     for pid in ${pids[@]+"${pids[@]}"}; do wait "$pid" || exit 1; done
 }
 
-# Addresses of the cluster's containers that run: addresses_of NAME
+# addresses_of NAME: print the addresses of the cluster's running containers.
 addresses_of() {
     containers_of "$1" --filter status=running | xargs "$DOCKER" inspect --format \
         "{{(index .NetworkSettings.Networks \"$NETWORK\").IPAddress}}:$NODE_PORT"
 }
 
-# Writes the cluster file once the ring is whole, or says what its nodes say: await_ring NAME COUNT
+# await_ring NAME COUNT: write the cluster file once the ring is complete. On failure, show the end
+# of each node's log.
 await_ring() {
     local name=$1 container addresses
     read -r -d '' -a addresses < <(addresses_of "$name") || true
@@ -295,7 +300,8 @@ await_ring() {
     fail "the ring did not become whole; above are the last lines of its nodes"
 }
 
-# Stops what runs, each with time to hand over, and removes it: remove_containers NAME
+# remove_containers NAME: stop and remove the cluster's containers, allowing each node time to hand
+# over its data.
 remove_containers() {
     local found
     found=$(containers_of "$1" --filter status=running --filter status=paused)
@@ -304,7 +310,7 @@ remove_containers() {
         printf '%s\n' "$found" |
             xargs -P 32 -n 1 "$DOCKER" stop --time "$STOP_S_MAX" >/dev/null 2>&1 || true
     fi
-    # More than once: the engine gives up on a container that takes it long to end.
+    # Retry, because Docker abandons the removal of a container that takes too long to stop.
     for _ in 1 2 3; do
         found=$(containers_of "$1")
         if [ -z "$found" ]; then return; fi
@@ -312,14 +318,15 @@ remove_containers() {
     done
 }
 
-# Removes what has ended, unless it is to be kept: remove_ended NAME
+# remove_ended NAME: remove the cluster's exited containers that are labelled for removal.
 remove_ended() {
     containers_of "$1" --filter "label=$REMOVED" --filter status=exited |
         xargs "$DOCKER" rm --volumes >/dev/null 2>&1 || true
 }
 
-# Prints a container's log until it ends; each line begins with the container's name, in a colour of
-# its own on a terminal: print_log NUMBER CONTAINER OPTIONS... with options of docker logs
+# print_log NUMBER CONTAINER OPTIONS...: follow a container's log until the container exits. Each
+# line is prefixed with the container's name, which is coloured on a terminal. OPTIONS are passed to
+# docker logs.
 print_log() {
     local container=$2 colour='' reset=''
     if [ -t 1 ]; then
@@ -331,11 +338,11 @@ print_log() {
             -e "s/^/$colour${container#map-reduce-}$reset | /" || true
 }
 
-# Follows the logs of the cluster's containers, also of those that are started again or are new,
-# until none has run for as long as a restart takes: follow NAME
+# follow NAME: follow the logs of the cluster's containers, including new and restarted ones. Return
+# once no container has been running for RESTART_S_MAX seconds.
 follow() {
     local names=() pids=() running container at since silent_s=0
-    running=$(containers_of "$1") # or not, to show how they ended
+    running=$(containers_of "$1") # includes stopped containers, to show why they exited
     [ -n "$running" ] || fail "there is no container of the cluster '$1'"
     for container in $running; do
         print_log ${#names[@]} "$container" --tail "${TAIL_LINES:-all}" &
@@ -359,14 +366,15 @@ follow() {
     done
 }
 
-# Returns when none has run for as long as a restart takes: await_end NAME
+# await_end NAME: wait until no container has been running for RESTART_S_MAX seconds.
 await_end() {
     local running silent_s=0
     while await_a_change "$1"; do :; done
 }
 
-# A second later: sets $running to the containers that run, which it starts again if the engine was
-# restarted. Fails where the cluster has ended. $silent_s is its own: await_a_change NAME
+# await_a_change NAME: wait one second, then set $running to the running containers. Restart the
+# containers if the Docker engine was restarted. Fail if the cluster has stopped. The caller
+# declares $silent_s, in which this function keeps its state between calls.
 await_a_change() {
     sleep 1 &
     wait $!
@@ -397,7 +405,7 @@ await_a_change() {
     fi
 }
 
-# Runs a program in a container of its own beside the cluster: run_in_container NAME PROGRAM ARGS...
+# run_in_container NAME PROGRAM ARGS...: run a program in a new container on the cluster's network.
 run_in_container() {
     local name=$1 program=$2 address status=0 options=(--init --rm)
     shift 2
@@ -407,7 +415,7 @@ run_in_container() {
         fail "no container of the cluster '$name' runs; start it with scripts/batch_run $name 3"
     docker_quietly image inspect "$IMAGE" || fail "there is no image '$IMAGE'"
     if [ -t 0 ] && [ -t 1 ]; then options+=(--tty --interactive); fi
-    container=map-reduce-$name-client-$$ # for the trap too, which runs after this function
+    container=map-reduce-$name-client-$$ # global, because the trap runs after this function returns
     "$DOCKER" create "${options[@]}" --name "$container" --network "$NETWORK" \
         --label "$LABEL=$name-client" --volume "$PWD:$PWD:ro" --workdir "$PWD" \
         --env MAP_REDUCE_ADDRESS="$address:$NODE_PORT" --entrypoint "$program" \

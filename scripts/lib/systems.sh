@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What the suites arm64, macos and windows share. Sourced after common.sh, not run.
+# Shared by the arm64, macos and windows suites. Source this file after common.sh.
 
 case ${1:-} in
     -h | --help)
@@ -18,7 +18,8 @@ skip() {
     exit 0
 }
 
-# Goes into a copy of the clone without the compiled part. It is in $work, which ends with the script.
+# Copy the clone without the built C extension, and change into the copy. The copy is in $work,
+# which is deleted on exit.
 enter_copy() {
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT

@@ -1,7 +1,8 @@
-"""Makes workers write their coverage. ``scripts/coverage`` has every process import this file.
+"""Make workers write their coverage data. Under ``scripts/coverage``, every process imports this.
 
-coverage writes its data when a process exits, but workers and their fork server are killed. So a
-worker writes before it reports the end of a task, and the fork server before each fork.
+coverage normally writes its data when a process exits, but workers and their fork server are
+killed. A worker therefore writes its data before it reports that a task has finished, and the fork
+server writes before each fork.
 """
 
 import os
@@ -10,12 +11,12 @@ import threading
 
 
 def is_measured_fork_server() -> bool:
-    """Whether this is a fork server or one of its forks, and coverage has started in it."""
+    """Return whether this process is a fork server or one of its forks, with coverage running."""
     return "coverage" in sys.modules and "child.forkserver" in " ".join(sys.orig_argv)
 
 
 def write_data() -> None:
-    # Unlike save(), this does not finish the file, so it can be repeated.
+    # Unlike save(), get_data() does not finalize the file, so it can be called repeatedly.
     sys.modules["coverage"].Coverage.current().get_data()
 
 
@@ -31,7 +32,8 @@ def patch_worker() -> None:
         send(connection, message)
 
     def run_traced_watcher(process: worker.WorkerProcess) -> None:
-        sys.settrace(threading.gettrace())  # only the threads of `threading` do this themselves
+        # Only threads started by `threading` install the trace function automatically.
+        sys.settrace(threading.gettrace())
         run_watcher(process)
 
     worker.NodeConnection.send = write_and_send
