@@ -20,8 +20,10 @@ GUESSES = ("Base64HighEntropyString", "HexHighEntropyString", "KeywordDetector")
 """Heuristic detectors that are disabled, because they flag digests and words such as "token"."""
 
 SCANNED_COMMIT = "efea5b5c"
-"""A commit whose files hold no secret. Scanning all files takes minutes, so only those that differ
-from it are scanned."""
+"""A commit that is known to contain no secrets.
+
+Scanning all files takes minutes, so only files that differ from this commit are scanned.
+"""
 
 
 def main() -> int:
