@@ -278,6 +278,8 @@ def wrappers():
     yield "merged rows", paid(merged)
     plain = server.read(Csv("sales.csv"), options=CACHE).assign(name=lambda sale: str(called(sale)))
     yield "dropped columns", paid(plain.sort("city").select("name"))
+    yield "best items", paid(sales.sort("amount").limit(2))
+    yield "counted groups", sales.group_by("city").map(called).count()
     yield "fold", sales.map(lambda sale: sale["amount"]).reduce(lambda a, b: called(a) + b)
     named = "collect", "max", "median", "min", "stdev"
     every = {name: getattr(reducers, name) for name in named}
