@@ -1,4 +1,4 @@
-"""``python -m simulation``: run rings under faults, decided by seeds."""
+"""``python -m simulation``: simulate rings under faults, with one run per seed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COMMAND = "python -m simulation"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     flags = _parser().parse_args(arguments)
     settings = RingRunSettings(
         seed=flags.seed,
@@ -82,11 +82,13 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _mutants() -> dict[str, type[RingMember]]:
+    """Return the member classes in the ``mutants`` module, by name."""
     kinds = [kind for kind in vars(mutants).values() if isinstance(kind, type)]
     return {kind.__name__: kind for kind in kinds if issubclass(kind, RingMember)}
 
 
 def _explore(flags: argparse.Namespace) -> int:
+    """Explore every interleaving of a small ring, print the result, and return the exit status."""
     ring = SmallRing(
         in_ring_order(flags.members),
         flags.successors,

@@ -1,7 +1,8 @@
-"""Run a simulator from its command line, over many seeds or as a replay of one.
+"""The command line that all simulators share, which runs many seeds or replays a single one.
 
-A simulator draws a *plan* from a seed and runs it. :class:`Case` has a plan, the function that runs
-it, and the command that repeats it. A plan consists of acts, so a failing plan can be made smaller.
+A simulator generates a *plan* from a seed and runs it. A :class:`Case` holds a plan, the function
+that runs it, and the command that reproduces it. A plan is a sequence of events (``acts``), so a
+failing plan can be shrunk by removing events.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from simulation.verdict import Verdict
 
 
 class Plan(Protocol):
-    """The events of a run, drawn from its seed."""
+    """The events of a simulated run, generated from its seed."""
 
     @property
     def acts(self) -> Sequence[object]: ...
 
     def keeping(self: P, numbers: Iterable[int]) -> P:
-        """The plan with only these acts, given by their index."""
+        """Return a copy of the plan that has only the events with these indexes."""
 
 
 P = TypeVar("P", bound=Plan)
@@ -33,7 +34,7 @@ P = TypeVar("P", bound=Plan)
 
 @dataclass(frozen=True)
 class Case(Generic[P]):
-    """A plan, the function that runs it or a part of it, and the command that repeats it."""
+    """A plan, the function that runs all or part of it, and the command that reproduces it."""
 
     replay_command: str
     plan: P
@@ -43,7 +44,7 @@ class Case(Generic[P]):
 def parser(
     command: str, description: str, mutants: Collection[str] = ()
 ) -> argparse.ArgumentParser:
-    """The common flags; with mutants, also flags to run one of them, or to tabulate all."""
+    """Return a parser for the common flags, plus ``--mutant`` and ``--table`` given mutants."""
     flags = argparse.ArgumentParser(prog=command, description=description)
     flags.add_argument("--seed", type=at_least(0), default=0, help="the first seed (default 0)")
     flags.add_argument("--seeds", type=at_least(1), default=1, help="how many seeds (default 1)")
@@ -64,7 +65,7 @@ def parser(
 
 
 def at_least(least: int) -> Callable[[str], int]:
-    """Return the type of a flag that is a whole number, and not less than this."""
+    """Return an argparse type that accepts integers greater than or equal to ``least``."""
 
     def number(text: str) -> int:
         if int(text) < least:
@@ -83,7 +84,7 @@ def _numbers(text: str) -> tuple[int, ...]:
 
 
 CaseFactory = Callable[[int, argparse.Namespace], Case[P]]
-"""Makes the case of a seed, with the other flags."""
+"""A function that creates the case for a seed, given the parsed flags."""
 
 
 COLUMNS: Mapping[str, dict[str, object]] = {"seeds until something broke": {}}
@@ -95,10 +96,11 @@ def run_command(
     mutants: Iterable[str] = (),
     columns: Mapping[str, dict[str, object]] = COLUMNS,
 ) -> int:
-    """Carry out the flags that all simulators have; return 1 if a seed failed.
+    """Run a simulator as the common flags specify, and return exit status 1 if any seed failed.
 
     Args:
-        columns: of the table of mutants: heads, and the flags that make the difference.
+        columns: the columns of the mutant table. Maps each heading to the flags that are overridden
+            for that column.
     """
     if getattr(flags, "table", False):
         return print_table(("rule taken out", *columns), _rows(flags, make_case, mutants, columns))
@@ -142,7 +144,7 @@ def _rows(
 
 
 def _seeds_until_found(flags: argparse.Namespace, make_case: CaseFactory[P]) -> str:
-    """For a table: how many seeds it took to find a violation."""
+    """Run seeds until one has a violation, and return the number of seeds as a table cell."""
     for tried in range(flags.seeds):
         case = make_case(flags.seed + tried, flags)
         if case.run(case.plan).violation:
@@ -151,7 +153,7 @@ def _seeds_until_found(flags: argparse.Namespace, make_case: CaseFactory[P]) -> 
 
 
 def _replay(case: Case[P], keep: Sequence[int] | None) -> int:
-    """Print a plan, or some of its acts, and the result; return 1 if it failed."""
+    """Run a plan or the selected events, print the trace, and return the exit status."""
     plan = case.plan
     if keep is not None:
         act_numbers = range(len(plan.acts))
@@ -173,7 +175,7 @@ def _replay(case: Case[P], keep: Sequence[int] | None) -> int:
 
 
 def report(case: Case[P], violation: str, *, shrinks: bool) -> None:
-    """Print the failure, the command that repeats it, and the smallest plan that still fails."""
+    """Print a violation, the command that reproduces it, and optionally a shrunk failing plan."""
     print(f"FAILED: {violation}")
     print(f"  again: {case.replay_command} --trace", flush=True)
     if not shrinks:
@@ -191,7 +193,7 @@ def _acts(plan: Plan) -> list[str]:
 
 
 def print_table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> int:
-    """Print the rows as they arrive."""
+    """Print a Markdown table, flushing each row as soon as it is available."""
     print(f"| {' | '.join(heads)} |")
     print(f"| {' | '.join('---' for _ in heads)} |")
     for row in rows:

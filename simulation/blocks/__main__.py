@@ -1,4 +1,4 @@
-"""``python -m simulation.blocks``: run rings with blocks under faults, decided by seeds."""
+"""``python -m simulation.blocks``: simulate block storage under faults, with one run per seed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COMMAND = "python -m simulation.blocks"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     description = "Run rings with blocks in virtual time under faults. One seed decides all."
     parser = command.parser(COMMAND, description, MUTANTS)
     parser.add_argument(

@@ -1,7 +1,7 @@
-"""Simulate a disk, and the store of blocks that a process opens on it.
+"""A simulated disk, and the block store that a node process opens on it.
 
-The disk outlives the process; half-received blocks do not. The store behaves like the one over a
-real folder (``dht/blocks/store.py``), and a test compares the two.
+The disk outlives the process, but partially received blocks do not. The store behaves like the real
+one (``dht/blocks/store.py``), and a test compares the two.
 """
 
 from __future__ import annotations
@@ -18,22 +18,24 @@ from map_reduce.messages.identifiers import digest_of
 
 
 class StoredBlock(NamedTuple):
-    """A whole block on the disk: the expected block, and the stored bytes."""
+    """A complete block on the disk: its reference, and the bytes that are actually stored."""
 
     ref: BlockRef
     data: bytes
 
     @property
     def sound(self) -> bool:
+        """Whether the stored bytes match the block's digest."""
         return digest_of(self.data) == self.ref.digest
 
 
 class Disk:
-    """The data that remains when a process ends.
+    """A node's persistent data, which survives the exit of its process.
 
     Attributes:
         changed: called with the name of each block that is added or removed.
-        ends: jobs that were deleted, and whether completely.
+        ends: maps the id of each deleted job to whether all of its blocks were deleted, rather than
+            only the temporary ones.
     """
 
     def __init__(self, changed: Callable[[str], None]) -> None:
@@ -41,14 +43,17 @@ class Disk:
         self.ends: dict[str, bool] = {}
         self.changed = changed
         self.records: dict[str, Held] = {}
-        self.identity = 0  # of its replica of records
+        # The identity of the node's record replica, or 0 if none has been assigned.
+        self.identity = 0
+        # The number of damaged blocks that were quarantined.
         self.set_aside = 0
-        self.full = 0  # number of active faults that fill it
+        # The numbers of active faults that make the disk full or slow.
+        self.full = 0
         self.slow = 0
         self.busy_until_us = 0
 
     def known(self) -> tuple[tuple[EndedJob, float], ...]:
-        """See ``EndedJobs``, also for :meth:`add`."""
+        """Return the deleted jobs. This method and :meth:`add` implement ``EndedJobs``."""
         return tuple((EndedJob(job_id, blocks), 0.0) for job_id, blocks in self.ends.items())
 
     def add(self, job: EndedJob) -> None:
@@ -75,11 +80,11 @@ class Disk:
 
 
 class Store:
-    """The blocks of one process, with the part of ``BlockStore`` that repair and readers use.
+    """An in-memory block store with the ``BlockStore`` methods that repair and readers use.
 
     Args:
         discards: called with the name of a block before it is discarded.
-        checks: whether received blocks are checked; False in a mutant.
+        checks: whether to verify the digests of received blocks. Only a mutant passes False.
     """
 
     def __init__(
@@ -95,7 +100,13 @@ class Store:
                 disk.put_aside(name)
 
     def put_piece(self, ref: BlockRef, offset: int, data: bytes) -> bool:
-        """Raises BlockCorruptError, ProtocolError, or OSError if the disk is full."""
+        """Store a chunk, and return whether the block is now complete.
+
+        Raises:
+            BlockCorruptError: the complete block does not match its digest.
+            ProtocolError: the chunk is invalid.
+            OSError: the disk is full.
+        """
         if ref.name in self._disk.files:
             return True
         if self._disk.full:
@@ -117,7 +128,7 @@ class Store:
         return True
 
     def adopt(self, ref: BlockRef, data: bytes) -> None:
-        """Raises OSError if the disk is full."""
+        """Store a complete block without verifying it. Raises OSError if the disk is full."""
         if self._disk.full:
             raise OSError("no space left on device")
         self._write(StoredBlock(ref, data))
@@ -127,7 +138,7 @@ class Store:
         self._changed(file.ref.name)
 
     def read(self, name: str, offset: int, length_bytes: int) -> tuple[bytes, int]:
-        """Raises BlockMissingError."""
+        """Return a byte range of a block, and the block's size. Raises BlockMissingError."""
         file = self._disk.files.get(name)
         if file is None:
             raise BlockMissingError(f"there is no block {name} here")
@@ -158,7 +169,8 @@ class Store:
         self._changed(name)
 
     def delete_if_damaged(self, name: str) -> BlockRef | None:
-        """Set a damaged block aside, and return its reference."""
+        """Quarantine the block if it is damaged, and return its reference; otherwise return
+        None."""
         file = self._disk.files.get(name)
         if file is None or file.sound:
             return None

@@ -1,22 +1,26 @@
-"""Check the guarantees for blocks.
+"""Checks the guarantees of the block store during a simulated run.
 
-    D1  a reader gets the bytes that were stored, or an error
-    D2  when a block is acknowledged, a majority of its group has it (members that have lost it
-        or left since then count, too). An undamaged copy then remains on a live node or on a disk
-        that returns, unless faults take as many copies as existed at that time, or at the last
-        time when the block had all its copies
-    D3  a surplus copy is deleted only if as many others exist as a full group has
-    D4  no node stores bytes that do not match their digest on arrival
-    D5  a node that leaves in order and has handed over everything does not take a last copy
-        along (unless all others are damaged and no node has noticed)
+These invariants must hold at all times:
 
-and, within a bounded time after the last event:
+    D1  A reader gets either the bytes that were stored, or an error.
+    D2  When a block is acknowledged, a majority of its replica group has it (including members
+        that have since lost it or left). An undamaged copy then remains on a live node, or on
+        the disk of a node that restarts. This holds unless faults destroy as many copies as
+        existed at the acknowledgement, or when the block was last fully replicated.
+    D3  A surplus copy is deleted only if there are enough other copies for a full replica group.
+    D4  No node stores received bytes that do not match their digest.
+    D5  A node that leaves gracefully and completes its handover does not take a block's last
+        copy with it (unless all other copies are damaged and no node has noticed).
 
-    every block is on exactly its replica group; a block of an ended job is nowhere, if at least
-    one member of its group knows of the end; every acknowledged block can be read
+These conditions must hold within a bounded time after the last event:
 
-For an intermediate block, the numbers in ``INTERMEDIATE_COPIES`` take the place of the majority and
-of the whole group. It can be on more members of its group, but on no others.
+- Every block is stored on exactly the members of its replica group.
+- No node has a finished job's block, provided that at least one member of the block's group knows
+  that the job has finished.
+- Every acknowledged block can be read.
+
+For an intermediate block, the number in ``INTERMEDIATE_COPIES`` replaces both the majority and the
+full group. Further members of its group may also store the block, but no other node may.
 """
 
 from __future__ import annotations
@@ -34,15 +38,19 @@ from simulation.blocks.disk import Disk
 from simulation.verdict import Violation
 
 INTERMEDIATE_COPIES = {0: 0, 1: 1, 2: 2, 3: 2, 4: 2, 5: 3}
-"""By the size of the group. Three or four nodes must survive one loss, and five nodes two."""
+"""Required number of copies of an intermediate block, by the size of its replica group.
+
+Three or four nodes must survive one loss, and five nodes must survive two.
+"""
 
 
 def _all_copies(name: str, members: int) -> int:
+    """Return how many copies make a block fully replicated in a group of ``members`` nodes."""
     return INTERMEDIATE_COPIES[members] if names.is_intermediate(name) else members
 
 
 class JudgedHolder(Protocol):
-    """The part of a node's process that the judge sees."""
+    """Interface through which the block judge inspects a node process."""
 
     number: int
     ring: RingMember
@@ -52,7 +60,7 @@ class JudgedHolder(Protocol):
 
 
 class JudgedDisks(Protocol):
-    """The part of a world with blocks that the judge sees."""
+    """Interface through which the block judge inspects the simulated world."""
 
     disks: list[Disk]
     replicas: int
@@ -67,14 +75,15 @@ class JudgedDisks(Protocol):
 
 @dataclass
 class BlockHistory:
-    """The history of one block.
+    """The block judge's record of one block's copies and losses.
 
     Attributes:
-        sound: nodes whose disks have an undamaged copy.
-        floor: this many losses can destroy the block.
-        losses: undamaged copies taken by faults since the block last had all copies.
-        taken: all copies taken by faults, or by nodes that left.
-        gone: (time, node) of each copy that was removed, except surplus ones.
+        sound: the nodes whose disks have an undamaged copy.
+        floor: the minimum number of losses that is allowed to destroy the block.
+        losses: the number of undamaged copies lost to faults since the block was last fully
+            replicated.
+        taken: the total number of copies lost to faults or to departing nodes.
+        gone: the time and node of each removed copy, except for surplus copies.
     """
 
     ref: BlockRef
@@ -88,20 +97,20 @@ class BlockHistory:
 
 
 class BlockJudge:
-    """Observes every added and removed copy."""
+    """Checks invariants D1 to D5 whenever a copy of a block is added or removed."""
 
     def __init__(self, world: JudgedDisks) -> None:
         self._world = world
         self.histories: dict[str, BlockHistory] = {}
         self._ended_jobs: dict[str, bool] = {}
-        self._ended_us: dict[int, int] = {}  # when a node's last process ended
+        self._ended_us: dict[int, int] = {}  # node number -> time of its latest process exit
         self._discarding: tuple[int, str] | None = None
         self.checks = 0
         self.lost = 0
         self.came_back = 0
 
     def require(self, condition: bool, text: str) -> None:
-        """Raise Violation with the text and the time if the condition is false."""
+        """Raise Violation with ``text`` and the current time if the condition is false."""
         self.checks += 1
         if not condition:
             raise Violation(f"at {self._world.now_s():.6f} s: {text}")
@@ -110,7 +119,7 @@ class BlockJudge:
         return self.histories.setdefault(ref.name, BlockHistory(ref, content))
 
     def acknowledged(self, name: str, stored: StoreResult) -> None:
-        """A user was told that the block is stored."""
+        """Record that a write of the block was acknowledged, and check D2."""
         history = self.histories[name]
         history.acknowledged = True
         history.floor = history.losses + len(history.sound)
@@ -123,7 +132,7 @@ class BlockJudge:
         self._check_left(history)
 
     def read(self, name: str, data: bytes) -> None:
-        """A user received these bytes for the block."""
+        """Check that a reader received the block's original content (D1)."""
         content = self.histories[name].content
         self.require(data == content, f"D1: reading {name} gave {data!r}, not {content!r}")
 
@@ -131,12 +140,12 @@ class BlockJudge:
         self._ended_jobs[job_id] = blocks or self._ended_jobs.get(job_id, False)
 
     def over(self, name: str) -> bool:
-        """Whether the end of a job has deleted the block."""
+        """Return whether the block is due for deletion because its job has finished."""
         blocks = self._ended_jobs.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_temporary(name))
 
     def changed(self, number: int, name: str) -> None:
-        """A copy was added to a node's disk, or removed."""
+        """Record that a copy was added to or removed from a node's disk, and check D2 and D4."""
         history = self.histories[name]
         file = self._world.disks[number].files.get(name)
         if file is None:
@@ -156,7 +165,7 @@ class BlockJudge:
             history.floor = len(history.sound)
 
     def damaged(self, number: int, name: str) -> None:
-        """A fault has damaged a copy."""
+        """Record that a fault has damaged a node's copy of a block."""
         history = self.histories[name]
         if number in history.sound:
             history.sound.discard(number)
@@ -165,7 +174,7 @@ class BlockJudge:
             self._check_left(history)
 
     def loses(self, number: int, *, in_order: bool) -> None:
-        """A fault takes all data of a node, or the node leaves with it."""
+        """Record that a node loses all of its data: in a graceful leave if ``in_order``."""
         for name in self._world.disks[number].files:
             history = self.histories[name]
             if number not in history.sound:
@@ -185,7 +194,10 @@ class BlockJudge:
                 history.losses = history.floor
 
     def may_lose(self, number: int, name: str | None = None) -> bool:
-        """Whether the guarantees allow a node to lose a block, or all that it has."""
+        """Return whether the guarantees cover the loss of a node's copy of the block ``name``.
+
+        Without a name, consider the loss of all of the node's blocks.
+        """
         block_names = self._world.disks[number].files if name is None else [name]
         histories = [self.histories[block_name] for block_name in block_names]
         return all(
@@ -197,11 +209,15 @@ class BlockJudge:
         )
 
     def ended(self, number: int) -> None:
-        """A node's process has ended."""
+        """Record that a node's process has exited."""
         self._ended_us[number] = self._world.now_us
 
     def discards(self, number: int, name: str, since_us: int) -> None:
-        """A node deletes a surplus copy, after asking others since ``since_us``."""
+        """Check that a node is allowed to delete a surplus copy (D3).
+
+        The node started to query its peers at ``since_us``, so copies that have disappeared since
+        then still count.
+        """
         self._discarding = (number, name)
         if self.over(name):
             return
@@ -234,7 +250,7 @@ class BlockJudge:
             )
 
     def flaws(self) -> list[str]:
-        """List the blocks that are not where they should be."""
+        """Describe each block that is misplaced or damaged, or that should have been deleted."""
         nodes = [process for process in self._world.nodes() if process.ring.joined]
         wrong: list[str] = []
         self.came_back = 0
@@ -260,7 +276,7 @@ class BlockJudge:
         return wrong
 
     def readable(self) -> list[BlockHistory]:
-        """The acknowledged blocks that must exist after quiet."""
+        """Return the acknowledged blocks that must be readable once the faults have stopped."""
         return [
             history
             for name, history in self.histories.items()
@@ -269,6 +285,7 @@ class BlockJudge:
 
 
 def _is_in_place(name: str, holders: Sequence[JudgedHolder], group: Sequence[JudgedHolder]) -> bool:
+    """Return whether a block has enough copies, and all of them are within its replica group."""
     have, members = ({process.number for process in each} for each in (holders, group))
     return have <= members and len(have) >= _all_copies(name, len(members))
 

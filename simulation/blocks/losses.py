@@ -1,8 +1,8 @@
-"""Measure which blocks are lost when nodes die, with fixed plans and random messages.
+"""Measures how often blocks are lost when nodes die, using fixed plans and a random network.
 
-A settled ring of ten nodes without data folders stores blocks. Meanwhile, no disk or two disks of
-the first block's replica group are full, so five or three nodes acknowledge it. Then nodes of that
-group die, at the same instant or one after the other, with time for repair.
+A stable ring of ten nodes without data folders stores blocks. While the first block is written,
+either zero or two disks in its replica group are full, so five or three nodes acknowledge it. Then
+nodes of that group die, either simultaneously or one by one with time for repair in between.
 """
 
 from __future__ import annotations
@@ -19,11 +19,15 @@ NODES = 10
 REPLICAS = 5
 BLOCKS = 12
 REPAIR_S = 30
-"""The death is noticed (5 s), neighbours settle (3 s), and 400 bytes a second are moved."""
+"""Time allowed for repair after a node dies.
+
+Detecting the death takes 5 s, the neighbours settle for 3 s, and repair then copies 400 bytes per
+second.
+"""
 
 
 def group_of(seed: int, number: int) -> list[int]:
-    """The replica group of the block with this number, the owner first."""
+    """Return the node numbers of a block's replica group, starting with the owner."""
     place = identifier_of(draw_block(seed, number, own=False)[0].name)
     nodes = range(NODES)
     return sorted(nodes, key=lambda n: distance(place, Address(f"n{n}", 1).identifier))[:REPLICAS]
@@ -32,13 +36,15 @@ def group_of(seed: int, number: int) -> list[int]:
 def plan_deaths(
     seed: int, deaths: list[int], *, holders: int = 5, apart_s: int = 0, data_folders: bool = False
 ) -> BlockPlan:
-    """A plan in which nodes of the first block's group die.
+    """Return a plan in which nodes of the first block's replica group die.
 
     Args:
-        deaths: which of them, by their place in the group.
-        holders: how many members acknowledge the first block: the first ones of the group.
-        apart_s: from one death to the next.
-        data_folders: nodes crash, and are restarted at the end.
+        deaths: the nodes that die, as indexes into the group.
+        holders: the number of members that acknowledge the first block, counted from the start of
+            the group.
+        apart_s: the time between consecutive deaths.
+        data_folders: whether the nodes keep their disks when they crash. They are then restarted at
+            the end of the run.
     """
     group = group_of(seed, 0)
     acts: list[PlanEvent] = [PlanEvent(0, RingActKind.SETTLE, (NODES,))]
@@ -59,13 +65,13 @@ def plan_deaths(
 
 
 def blocks_lost(outcome: Verdict) -> int:
-    """Number of lost acknowledged blocks. Raises AssertionError for any other fault."""
+    """Return the number of lost acknowledged blocks. Asserts that no invariant was violated."""
     assert outcome.violation is None, outcome.violation
     return outcome.work["blocks lost"]
 
 
 def table(seeds: int) -> list[str]:
-    """Lines of Markdown: lost first blocks by number of simultaneous deaths."""
+    """Return the lines of a Markdown table: runs that lose a block, by simultaneous deaths."""
     lines = [
         "| of the group die at the same instant | lost where 5 had it | lost where 3 had it |",
         "| --- | --- | --- |",

@@ -1,7 +1,7 @@
-"""Run the block layer without one of its rules.
+"""Mutants of the block layer, each of which omits one rule of the protocol.
 
-A judge that finds no errors proves nothing. For each of these mutants, the tests show that it finds
-one.
+A judge that never reports a violation proves nothing, so the tests use these mutants to show that
+the judge detects bugs.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def store_once(
     me: Member | None = None,
     piece_bytes: int,
 ) -> BlockProcedure[StoreResult]:
-    """Acknowledges a block with the first copy."""
+    """Store a block incorrectly, by acknowledging it after the first copy."""
     group = replica_group(line, replicas)
     for member in group:
         try:
@@ -58,7 +58,7 @@ def store_once(
 def store_one_too_few(
     ref: BlockRef, line: Sequence[Member], *, replicas: int, **how: Any
 ) -> BlockProcedure[StoreResult]:
-    """Acknowledges an intermediate block with two copies, where it needs three."""
+    """Store an intermediate block incorrectly, with two copies instead of the required three."""
     fewer = min(replicas, 4) if names.is_intermediate(ref.name) else replicas
     stored = yield from store(ref, line, replicas=fewer, **how)
     return stored._replace(group=replica_group(line, replicas))
@@ -67,7 +67,7 @@ def store_one_too_few(
 def read_unchecked(
     ref: BlockRef, line: Sequence[Member], *, piece_bytes: int
 ) -> BlockProcedure[None]:
-    """Accepts the first bytes that arrive."""
+    """Read a block incorrectly, by accepting the first response without verifying its digest."""
     for source in line:
         for offset in range(0, max(ref.size_bytes, 1), piece_bytes):
             try:
@@ -84,7 +84,7 @@ def read_unchecked(
 
 
 class NeverRepairs(RepairPlanner):
-    """Missing copies are never replaced."""
+    """A mutant that never replaces missing copies."""
 
     def step(self) -> BlockProcedure[RepairReport]:
         mended, unmended = yield from self._check_blocks()
@@ -92,7 +92,7 @@ class NeverRepairs(RepairPlanner):
 
 
 class KeepsStrays(RepairPlanner):
-    """A member keeps blocks that belong to other groups."""
+    """A mutant that keeps blocks whose replica group does not include this member."""
 
     def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
         yield from ()
@@ -100,7 +100,7 @@ class KeepsStrays(RepairPlanner):
 
 
 class NeverFetches(RepairPlanner):
-    """An owner does not fetch the blocks that it lacks."""
+    """A mutant in which an owner does not fetch the blocks that it is missing."""
 
     def _plan_arc(
         self, predecessor: Member, successors: Sequence[Member]
@@ -112,7 +112,7 @@ class NeverFetches(RepairPlanner):
 
 
 class DeletesEarly(RepairPlanner):
-    """A copy counts as surplus as soon as a majority of the group has the block."""
+    """A mutant that deletes a surplus copy as soon as a majority of the group has the block."""
 
     def _plan_strays(self) -> BlockProcedure[HandoffPlan]:
         plan = yield from super()._plan_strays()
@@ -131,7 +131,7 @@ class DeletesEarly(RepairPlanner):
 
 
 class MarksNothing(RepairPlanner):
-    """A member still counts its copy for others while it is about to delete it."""
+    """A mutant that still reports a copy to its peers when it is about to delete that copy."""
 
     def handle(self, message: CompareArc | GetArcs | WhichMissing | DamagedBlock) -> Message:
         surplus = self._surplus
@@ -142,14 +142,14 @@ class MarksNothing(RepairPlanner):
 
 
 class ForgetsDeletions(RepairPlanner):
-    """Deletions are not remembered."""
+    """A mutant that does not remember which jobs were deleted."""
 
     def ended(self, job: EndedJob, age_s: float = 0.0) -> bool:
         return True
 
 
 class NeverChecks(RepairPlanner):
-    """Blocks on the disk are never checked."""
+    """A mutant that never checks the blocks on its disk for damage."""
 
     def _check_blocks(self) -> BlockProcedure[tuple[tuple[str, ...], tuple[str, ...]]]:
         yield from ()
@@ -157,7 +157,7 @@ class NeverChecks(RepairPlanner):
 
 
 class LeavesAtOnce(RepairPlanner):
-    """A member that leaves hands over nothing."""
+    """A mutant that leaves the ring without handing over its blocks."""
 
     def _hand_over(self) -> BlockProcedure[tuple[str, ...]]:
         yield from ()
@@ -165,7 +165,7 @@ class LeavesAtOnce(RepairPlanner):
 
 
 class AcceptsAfterHandOver(RepairPlanner):
-    """A member that has handed over its blocks accepts more."""
+    """A mutant that still accepts new blocks after its handover."""
 
     def admit(self, ref: BlockRef) -> No | None:
         gone = self._has_handed_over
@@ -177,8 +177,12 @@ class AcceptsAfterHandOver(RepairPlanner):
 
 @dataclass(frozen=True)
 class BlockMutant:
-    """Replacements for production code. Flags for nodes: ``checks``, whether a store checks
-    received blocks; ``keeps_first``, whether it stores them before it confirms them."""
+    """The implementations that a simulated run uses. The defaults are the production code.
+
+    Attributes:
+        checks: whether a store verifies the blocks that it receives.
+        keeps_first: whether a node writes a chunk to disk before acknowledging it.
+    """
 
     planner: type[RepairPlanner] = RepairPlanner
     store: Callable[..., Any] = store
@@ -205,4 +209,4 @@ MUTANTS = {
     "leave-without-hand-over": BlockMutant(LeavesAtOnce),
     "take-after-hand-over": BlockMutant(AcceptsAfterHandOver),
 }
-"""The names for the command line."""
+"""The block mutants, by their names on the command line."""

@@ -1,4 +1,4 @@
-"""Draw the outside events of a simulated ring with blocks, as data, before the run."""
+"""Generates the plan of a block simulation: all of its workload and faults, before it runs."""
 
 from __future__ import annotations
 
@@ -11,41 +11,57 @@ from simulation.ring.plan import SEED_ADDRESSES, RingActKind, RingRunSettings
 FAULTS_S = 30
 JOBS = 4
 BLOCK_BYTES_MAX = 40
-"""Up to three pieces (``world.py``)."""
+"""Maximum size of a simulated block. This is three chunks of the size set in ``world.py``."""
 
 FIRST_UPLOAD = 100
-"""Of the blocks from this number on, two in a row have the same bytes, in different jobs."""
+"""Lowest block number that is used for uploads.
+
+Uploads come in consecutive pairs, which have the same content but belong to different jobs.
+"""
 
 
 class BlockKind:
-    """Acts that concern blocks and disks. The comments say what the ``nodes`` of an act mean."""
+    """Kinds of plan events for blocks and disks. The comments give each event's ``nodes``."""
 
-    PUT = "put"  # (node, number of the block): a client of this node stores it
-    UPLOAD = "upload"  # the same, but the client is a script that sends each part once
-    RESULT = "result"  # (node, number of the block): the node itself stores it, as a result
-    READ = "read"  # (node, number of the block): a client of this node reads it
-    OWN_READ = "own read"  # the same, read by the node itself
-    END = "end"  # (node, job, whether all blocks): a client of this node ends the job
-    LOSE = "lose"  # the node crashes and loses its disk
-    RELAY_DIES = "relay dies"  # (how many pieces it passes on first): the next node that does so
-    BLACKOUT = "blackout"  # all crash at once; after the duration, the first node begins a new ring
-    SLOW = "slow"  # its disk takes seconds for the duration
-    FULL = "full"  # its disk is full for the duration
-    ROT = "rot"  # a bit of one of its blocks changes unnoticed
-    TEAR = "tear"  # one of its files loses its end
+    # (node, block number): a client of the node stores the block.
+    PUT = "put"
+    # Like PUT, but the client is a script that sends each part only once.
+    UPLOAD = "upload"
+    # (node, block number): the node itself stores the block, as a task's result.
+    RESULT = "result"
+    # (node, block number): a client of the node reads the block.
+    READ = "read"
+    # Like READ, but the node itself reads the block.
+    OWN_READ = "own read"
+    # (node, job, whether to delete all blocks): a client of the node finishes the job.
+    END = "end"
+    # (node,): the node crashes and loses its disk.
+    LOSE = "lose"
+    # (count,): after this many chunks have been relayed, the next node to relay one crashes.
+    RELAY_DIES = "relay dies"
+    # (node,): all nodes crash. After the duration, the given node creates a new ring.
+    BLACKOUT = "blackout"
+    # (node,): for the duration, disk operations on the node can take seconds.
+    SLOW = "slow"
+    # (node,): the node's disk is full for the duration.
+    FULL = "full"
+    # (node, random number): a bit flips silently in one of the node's blocks.
+    ROT = "rot"
+    # (node, random number): one of the node's block files is truncated.
+    TEAR = "tear"
 
 
 @dataclass(frozen=True)
 class BlockPlan(EventPlan):
-    """One run.
+    """The configuration and events of one run of the block simulator.
 
     Attributes:
-        nodes: the most nodes at a time.
-        replicas: copies of a block.
-        persistent: nodes with a data folder. The others lose everything when they end.
-        heedless: faults can take more copies of a block than the guarantees cover.
-        acts: in the order of time.
-        quiet_from_us: the end of the outside events.
+        nodes: the maximum number of nodes that are up at the same time.
+        replicas: the number of copies of each block.
+        persistent: the nodes that have a data folder. The others lose all data when they exit.
+        heedless: whether faults can destroy more copies of a block than the guarantees cover.
+        acts: the events, in chronological order.
+        quiet_from_us: the time at which the last event is over.
     """
 
     seed: int
@@ -57,7 +73,7 @@ class BlockPlan(EventPlan):
     quiet_from_us: int
 
     def settings(self) -> RingRunSettings:
-        """The settings of the ring."""
+        """Return the settings of the underlying ring."""
         return RingRunSettings(
             seed=self.seed, members=self.nodes, successors_max=8, interval_us=SECOND_US
         )
@@ -79,7 +95,7 @@ MENU: tuple[str, ...] = (
 
 
 def draw_plan(seed: int, *, uploads: bool = False) -> BlockPlan:
-    """Draw a run, except what happens to each message."""
+    """Generate a run's plan from a seed. Message delays and losses are drawn during the run."""
     draws = RandomStream(seed, "shape")
     nodes = draws.within(2, 8)
     replicas = draws.one_of((5, 5, 3))
@@ -102,7 +118,10 @@ def draw_plan(seed: int, *, uploads: bool = False) -> BlockPlan:
 
 
 def _draw_joins(draws: RandomStream, nodes: int) -> list[PlanEvent]:
-    """Node 0 begins; most others join soon, one after the other or all at once, some late."""
+    """Generate the events that build the ring, which node 0 creates.
+
+    Most other nodes join early, either one by one or simultaneously. Some join late.
+    """
     acts: list[PlanEvent] = [PlanEvent(0, RingActKind.CREATE, (0,))]
     rush = draws.chance(0.5)
     at_us = SECOND_US // 10
@@ -115,7 +134,7 @@ def _draw_joins(draws: RandomStream, nodes: int) -> list[PlanEvent]:
 
 
 def _draw_work(draws: RandomStream, nodes: int) -> list[PlanEvent]:
-    """Blocks are numbered in the order in which they are drawn, and put only once."""
+    """Generate writes, reads and job endings. Blocks are numbered in order, and written once."""
     acts: list[PlanEvent] = []
     blocks = draws.within(4, 24)
     for number in range(blocks):
@@ -134,7 +153,10 @@ def _draw_work(draws: RandomStream, nodes: int) -> list[PlanEvent]:
 
 
 def _draw_uploads(draws: RandomStream, nodes: int) -> list[PlanEvent]:
-    """Two jobs share each upload. One of them can end, and the node that passes it on can die."""
+    """Generate uploads in which two jobs store the same content.
+
+    Sometimes the first job finishes, or the node that relays the data dies.
+    """
     acts: list[PlanEvent] = []
     for number in range(FIRST_UPLOAD, FIRST_UPLOAD + 2 * draws.below(4), 2):
         at_us = draws.within(5 * SECOND_US, FAULTS_S * SECOND_US * 2 // 3)
@@ -150,7 +172,7 @@ def _draw_uploads(draws: RandomStream, nodes: int) -> list[PlanEvent]:
 
 
 def _draw_faults(draws: RandomStream, nodes: int, faults: int) -> list[PlanEvent]:
-    """Most nodes that end return, as new incarnations."""
+    """Generate faults. Most nodes that crash or leave rejoin later, as new incarnations."""
     acts: list[PlanEvent] = []
     for _ in range(faults):
         at_us = draws.within(3 * SECOND_US, FAULTS_S * SECOND_US)

@@ -1,4 +1,4 @@
-"""Simulate one node with blocks: a disk, and the repair of a real node in virtual time."""
+"""A simulated node that has a disk, and runs the production block repair in virtual time."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ T = TypeVar("T")
 ROUND_S = 20.0
 
 SPARE_BYTES = 100
-"""So little that a node frees some of the parts that it keeps."""
+"""Free space for cached upload parts. It is small, so that nodes have to evict some parts."""
 
 HELD_POLL_S = 0.05
 
@@ -50,7 +50,7 @@ SLOW_DISK_US = (100_000, 6_000_000)
 
 
 class _NoThreads(NamedTuple):
-    """Replaces the transport, which the steps use."""
+    """A transport stub that fails if used, because the simulator drives the repair steps itself."""
 
     member: Member
 
@@ -59,7 +59,7 @@ class _NoThreads(NamedTuple):
 
 
 class DiskWorld(RingWorld):
-    """The world as a process with blocks needs it; ``world.py`` implements it."""
+    """Interface of the world in which a :class:`BlockProcess` runs. ``world.py`` implements it."""
 
     mutant: BlockMutant
     replicas: int
@@ -69,15 +69,15 @@ class DiskWorld(RingWorld):
     disk_draws: RandomStream
     blocks: BlockJudge
     on_relay: Callable[[int], None] | None = None
-    """Called with a node that is asked for a piece of a kept part."""
+    """Called with a node's number when the node receives a request for a cached upload part."""
 
     @abstractmethod
     def end(self, number: int, *, disk_lost: bool = False, in_order: bool = False) -> None:
-        """End the node's process."""
+        """Terminate the node's process."""
 
 
 class BlockProcess(MemberProcess):
-    """One incarnation of a node."""
+    """One incarnation of a simulated node that stores and repairs blocks."""
 
     world: DiskWorld
 
@@ -145,22 +145,23 @@ class BlockProcess(MemberProcess):
         return None if answer is None else answer(message)
 
     def _hold(self, order: BuildBlocks) -> VirtualProcess[Message]:
+        """Respond to a build request once the build is over, or after ``order.hold_s``."""
         until_s = self.world.now_s() + order.hold_s
         while self._builder.is_building(order.name) and self.world.now_s() < until_s:
             yield Sleep(HELD_POLL_S)
         return self._builder.handle(order)
 
     def _confirm(self, message: PutPiece) -> Message:
-        """Answer before the piece is on the disk."""
+        """Acknowledge a chunk before it is on disk. Only a mutant does this."""
         put = partial(self.store.put_piece, message.ref, message.offset, message.data)
         self.run(self.on_disk(put), lambda whole, error: None)
         return PieceStored(message.offset + len(message.data) == message.ref.size_bytes)
 
     def _submit(self, job_id: str, spec: BlockRef) -> None:
-        """Called when the specification of a new job has come."""
+        """Hook that is called when the node receives a new job's specification."""
 
     def block_changed(self, name: str) -> None:
-        """Called when a block was written or removed."""
+        """Hook that is called after a block is written or removed."""
 
     def _delete_job(self, job_id: str, blocks: bool) -> None:
         prefixes = [names.of_job(job_id)] if blocks else names.temporary_prefixes(job_id)
@@ -168,12 +169,13 @@ class BlockProcess(MemberProcess):
             self.store.delete_prefix(prefix)
 
     def knows_end_of(self, name: str) -> bool:
-        """Whether the node was told to delete the block."""
+        """Return whether the node knows that the block's job has finished, and so must delete
+        it."""
         blocks = self.disk.ends.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_temporary(name))
 
     def _run_repair(self) -> VirtualProcess[None]:
-        """Run step after step of repair; at the end hand over the blocks."""
+        """Run repair steps until the node starts to leave, then hand over its blocks and leave."""
         world = self.world
         name = self.ring.me.address.host
         while not self.leaving:
@@ -185,7 +187,8 @@ class BlockProcess(MemberProcess):
                     world.tell(f"{name} looked: {report.repair_pass}")
         problems = yield from translated(self.repair.leaving_steps(), self._grant)
         world.tell(f"{name} handed over: {problems}")
-        self._in_order = self.planner.leaving and not problems  # a lone node hands over nothing
+        # A node that is alone in its ring hands nothing over, so its departure is not graceful.
+        self._in_order = self.planner.leaving and not problems
         super().leave()
 
     def _grant(self, effect: Ask | UseDisk | Sleep) -> VirtualProcess[Any]:
@@ -198,11 +201,11 @@ class BlockProcess(MemberProcess):
                 return (yield effect)
 
     def _discards(self, name: str) -> None:
-        """A surplus copy is about to be deleted."""
+        """Notify the judge that a surplus copy is about to be deleted."""
         self.world.blocks.discards(self.number, name, self._stepping_since_us)
 
     def leave(self) -> None:
-        """Stop repair, hand over all blocks, then leave the ring."""
+        """Start a graceful leave: stop repair, hand over all blocks, then leave the ring."""
         self.leaving = True
         self.repair.stop()
 
@@ -210,7 +213,7 @@ class BlockProcess(MemberProcess):
         self.world.end(self.number, in_order=self._in_order)
 
     def on_disk(self, call: Callable[[], T]) -> VirtualProcess[T]:
-        """Run the call when the disk is free, and return its result."""
+        """Wait for the simulated disk latency, then run ``call`` and return its result."""
         disk = self.disk
         world = self.world
         delay_us = world.disk_draws.heavy_tailed(*(SLOW_DISK_US if disk.slow else DISK_US))

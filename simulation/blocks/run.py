@@ -1,4 +1,4 @@
-"""Carry out and judge a plan with blocks."""
+"""Runs a plan of the block simulator, and checks the outcome."""
 
 from __future__ import annotations
 
@@ -35,18 +35,20 @@ from simulation.ring.trace import describe_state
 from simulation.verdict import Verdict, Violation
 
 QUIET_S_MAX = 300
-"""Within this much quiet, the ring must be ideal and all blocks in place."""
+"""Time after the last event within which the ring must be ideal and all blocks in place."""
 
 REFUSES_S = 40
-"""If no node serves for this long, the operator restarts the ring. Until then, the remaining
-members continue to look for each other."""
+"""Time after which the simulated operator restarts the ring if no node is serving.
+
+Until then, the remaining members keep trying to find each other.
+"""
 
 
 RING_KINDS = (
     *(RingActKind.CREATE, RingActKind.SETTLE, RingActKind.JOIN),
     *(RingActKind.PAUSE, RingActKind.DEAFEN, RingActKind.SPLIT, RingActKind.STORM),
 )
-"""Kinds of acts that do not affect disks."""
+"""Kinds of plan events that do not affect disks."""
 
 
 def run_plan(
@@ -58,13 +60,14 @@ def run_plan(
 
 
 class BlockRun:
-    """One running plan."""
+    """One execution of a block plan."""
 
     def __init__(self, plan: BlockPlan, world: BlockWorld) -> None:
         self._plan = plan
         self.world = world
         self.outcome = Verdict()
-        self._refs: dict[int, BlockRef] = {}  # of the blocks that were put
+        # The references of the blocks whose writes have started, by block number.
+        self._refs: dict[int, BlockRef] = {}
         self._script = UploadingScript(world)
 
     def carry_out(self) -> Verdict:
@@ -143,7 +146,7 @@ class BlockRun:
         self.world.at(1, None, partial(self._crash, node, disk_lost=False))
 
     def _black_out(self, first: int, duration_us: int) -> None:
-        """All nodes lose power, and the operator starts them again as a new ring."""
+        """Simulate a power failure of all nodes, after which they restart as a new ring."""
         world = self.world
         for process in world.nodes():
             world.end(process.number)
@@ -196,6 +199,7 @@ class BlockRun:
         return [addresses[(node + step) % len(addresses)] for step in range(min(3, len(addresses)))]
 
     def _requester(self, node: int, own: bool) -> Host | None:
+        """Return a new client, or with ``own`` the node itself (None if it is unavailable)."""
         if not own:
             return Host(self.world)
         process = self.world.node(node)
@@ -260,7 +264,7 @@ class BlockRun:
         Host(self.world).run(translated(telling, BlockUser().grant), told)
 
     def _after_quiet(self) -> None:
-        """After the last event, restart all nodes with a disk, and check the end state."""
+        """After the last event, restart all persistent nodes and check the final state."""
         world = self.world
         self._start_all()
         wrong: list[str] = []
@@ -279,7 +283,7 @@ class BlockRun:
         self._read_all()
 
     def _refuses(self) -> bool:
-        """Whether too few nodes are left to continue without help."""
+        """Return whether no node is serving, because too few remain to recover on their own."""
         return not any(process.ring.serves for process in self.world.nodes())
 
     def _start_all(self) -> None:
@@ -291,7 +295,7 @@ class BlockRun:
                 self._perform(PlanEvent(0, RingActKind.JOIN, (number, *seeds)))
 
     def _read_all(self) -> None:
-        """Check that every acknowledged block can be read, from any node."""
+        """Check that every acknowledged block can be read, using the nodes in turn."""
         world = self.world
         numbers = [process.number for process in world.nodes() if process.ring.joined]
         failed: list[str] = []
@@ -305,7 +309,10 @@ class BlockRun:
 
 
 def draw_block(seed: int, number: int, own: bool) -> tuple[BlockRef, bytes]:
-    """The block with this number: an input of its job, a result, or an intermediate result."""
+    """Return the reference and content of the block with this number.
+
+    With ``own``, the block is a final or intermediate result. Otherwise it is an input of its job.
+    """
     draws = RandomStream(
         seed, f"block {number}" if number < FIRST_UPLOAD else f"upload {number // 2}"
     )
@@ -322,6 +329,7 @@ def _flipped(data: bytes, at: int) -> bytes:
 
 
 def _announce_end(entries: Sequence[Address], job_id: str, blocks: bool) -> BlockProcedure[int]:
+    """Notify all members that a job has finished, and return how many of them confirmed."""
     notified = 0
     members: Any = yield from survey(entries)
     for member in members:

@@ -1,4 +1,4 @@
-"""Simulate a script that sends each part of its blocks once, as ``session/uploads.py`` does."""
+"""A simulated script that uploads each part of a block once, like ``session/uploads.py``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PART_BYTES = 24
 
 
 class UploadingScript:
-    """The script. ``reused`` counts the blocks for which it had to send nothing."""
+    """A simulated uploader. ``reused`` counts the blocks that it stored without sending data."""
 
     def __init__(self, rules: TransferRules) -> None:
         self._rules = rules
@@ -31,7 +31,7 @@ class UploadingScript:
     def store(
         self, line: Procedure[tuple[Member, ...]], ref: BlockRef, data: bytes
     ) -> VirtualProcess[StoreResult]:
-        """Store a block on the line of its name."""
+        """Store a block on its replica group, which the lookup ``line`` finds."""
         group = replica_group((yield from line), self._rules.replicas)
         contents = [data[at : at + PART_BYTES] for at in range(0, len(data), PART_BYTES)]
         parts = [

@@ -1,4 +1,4 @@
-"""Simulate a client or worker process that stores or reads a block."""
+"""A simulated client or worker process that stores or reads a block."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PIECE_TIMEOUT_S = 4.0
 
 
 class TransferRules(Protocol):
-    """The settings of a world that decide how blocks are stored and read."""
+    """The settings of a world that determine how blocks are stored and read."""
 
     mutant: BlockMutant
     replicas: int
@@ -40,7 +40,7 @@ class TransferRules(Protocol):
 
 
 class NodeWithStore(Protocol):
-    """The node on which a user runs, and whose store it can use."""
+    """Interface of the node on which a :class:`BlockUser` runs, and whose store it can access."""
 
     store: Store
 
@@ -50,7 +50,12 @@ class NodeWithStore(Protocol):
 def store_on_ring(
     world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[StoreResult]:
-    """Store a block on the line of its name. ``me``: the node that stores it."""
+    """Store a block on its replica group.
+
+    Args:
+        line: the lookup that finds the block's owner and its successors.
+        me: the node that stores the block, or None for a client.
+    """
     members = yield from line
     stored: StoreResult = yield from world.mutant.store(
         ref, members, replicas=world.replicas, me=me, piece_bytes=world.piece_bytes
@@ -61,14 +66,14 @@ def store_on_ring(
 def read_from_ring(
     world: TransferRules, line: Procedure[tuple[Member, ...]], ref: BlockRef, me: Member | None
 ) -> BlockProcedure[None]:
-    """Read a block; arguments as in :func:`store_on_ring`."""
+    """Read a block, preferring a local copy. The arguments are as for :func:`store_on_ring`."""
     if me is None or not (yield from read_local_copy(ref, me)):
         members = yield from line
         yield from world.mutant.read(ref, members, piece_bytes=world.piece_bytes)
 
 
 def await_reply(ask: Ask) -> VirtualProcess[Message]:
-    """Return the reply to a request. Requests with pieces of blocks have more time."""
+    """Send a request and return its reply. Bulk transfers get a longer timeout."""
     if not isinstance(ask.message, BULK):
         reply: Message = yield ask
         return reply
@@ -79,10 +84,10 @@ def await_reply(ask: Ask) -> VirtualProcess[Message]:
 
 
 class BlockUser:
-    """The client or worker, with the bytes of the block.
+    """A simulated client or worker, which holds the bytes of the block being transferred.
 
     Args:
-        process: the node whose own store can be used.
+        process: the node whose local store it can access, if any.
     """
 
     def __init__(self, data: bytes = b"", process: NodeWithStore | None = None) -> None:
@@ -90,7 +95,7 @@ class BlockUser:
         self._process = process
 
     def grant(self, effect: TransferEffect) -> VirtualProcess[Any]:
-        """Carry out a request of a procedure of ``dht/blocks/transfer.py``."""
+        """Execute an effect that a procedure in ``dht/blocks/transfer.py`` has yielded."""
         match effect:
             case Ask():
                 return (yield from await_reply(effect))

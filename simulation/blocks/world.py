@@ -1,4 +1,4 @@
-"""Simulate all nodes of a ring with blocks, and their disks."""
+"""The world of the block simulator: all nodes of a ring, and their disks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from simulation.blocks.user import BlockUser, store_on_ring
 
 
 class BlockWorld(DiskWorld):
-    """The complete state of one run."""
+    """The complete state of one block simulation: nodes, disks, network and judges."""
 
     def __init__(self, plan: BlockPlan, mutant: BlockMutant, *, readable: bool = False) -> None:
         addresses = [Address(f"n{number}", 1) for number in range(plan.nodes)]
@@ -49,15 +49,15 @@ class BlockWorld(DiskWorld):
         return BlockProcess(self, number, incarnation)
 
     def node(self, number: int) -> BlockProcess | None:
-        """The node's process, or None if it is down."""
+        """Return the node's process, or None if the node is down."""
         return cast("BlockProcess | None", self.process(number))
 
     def nodes(self) -> list[BlockProcess]:
-        """The processes that are up."""
+        """Return the processes that are up."""
         return [cast("BlockProcess", process) for process in self.processes()]
 
     def end(self, number: int, *, disk_lost: bool = False, in_order: bool = False) -> None:
-        """End the node's process, and wipe its disk if that is lost or was a temporary folder."""
+        """Terminate the node's process, and wipe its disk if it is lost or not persistent."""
         process = self.node(number)
         if process is not None:
             process.up = False
@@ -71,7 +71,7 @@ class BlockWorld(DiskWorld):
     def store_block(
         self, name: str, data: bytes, look_up: Callable[[Identifier], Procedure[tuple[Member, ...]]]
     ) -> VirtualProcess[BlockRef]:
-        """Store a block, with retries for a while, as a real node does
+        """Store a block, retrying for a limited time like a real node
         (``dht/blocks/service.py``)."""
         ref = BlockRef(name, len(data), digest_of(data))
         self.blocks.history(ref, data)

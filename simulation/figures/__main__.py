@@ -1,4 +1,4 @@
-"""``python -m simulation.figures``: print the papers' figures, measured on this library."""
+"""``python -m simulation.figures``: repeat the Chord papers' experiments with this library."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Flags = argparse.Namespace
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line: measure a claim and print the table."""
+    """Run the experiment that the command line selects, and print its table."""
     flags = _parser().parse_args(arguments)
     measure: Callable[[Flags], Table] = flags.measure
     table = measure(flags)

@@ -1,13 +1,17 @@
-"""Measure lookups while members come and go (SIGCOMM 2001, section 6.5; ToN 2003, section VI-E).
+"""Measures lookups under churn (SIGCOMM 2001, section 6.5; ToN 2003, section VI-E).
 
-Members join, and others crash, as Poisson processes of the same rate. Random members make one
-lookup a second. In the papers, each member stabilizes about every 30 seconds. In this library, it
-does so twice a second, and five times as often while its neighbours change, because its rings are
-smaller and its users do not wait. Both are measured.
+Joins and crashes are Poisson processes with the same rate. On average, one random member starts a
+lookup each second. In the papers, each member stabilizes about every 30 seconds. In this library, a
+member stabilizes twice a second, and five times as often while its neighbours change, because rings
+are smaller and users expect a quick recovery. Both intervals are measured.
 
-*Failed without retries*, as SIGCOMM counts: a member on the way did not answer, or the lookup ended
-at a wrong owner. *Failed*: it found no owner. *Stale*: it found a wrong one. *At once*: the first
-member asked was the owner.
+The table reports the following fractions of lookups:
+
+- *at once*: the first member queried was the owner.
+- *failed without retries* (as SIGCOMM counts failures): a member on the path did not respond, or
+  the lookup returned the wrong owner.
+- *failed*: the lookup found no owner.
+- *stale*: the lookup returned the wrong owner.
 """
 
 from __future__ import annotations
@@ -31,19 +35,21 @@ COLUMNS = (
 
 @dataclass(frozen=True)
 class Setup:
-    """The conditions of one row."""
+    """Parameters of one churn experiment, which produces one row of the table."""
 
     members: int
     successors_max: int
     interval_s: float
-    rate: float  # joins per second; the same for crashes
+    # The number of joins per second, which is also the number of crashes per second.
+    rate: float
     seconds: int
     lookups_per_s: float = 1.0
-    view_max: int | None = None  # lists and fingers only, as in the papers
+    # With None, members use only successor lists and fingers, as in the papers.
+    view_max: int | None = None
 
 
 def churn(setups: Iterable[Setup], seed: int) -> Table:
-    """Average hops and timeouts of a lookup, and the shares of failed ones."""
+    """Tabulate the mean hops and timeouts per lookup, and the fractions of failed lookups."""
     table = Table(COLUMNS)
     for setup in setups:
         lookups = lookups_during(setup, seed)
@@ -65,7 +71,7 @@ def churn(setups: Iterable[Setup], seed: int) -> Table:
 
 
 def lookups_during(setup: Setup, seed: int) -> Lookups:
-    """The lookups of one run, without those of the first fifth, while the churn begins."""
+    """Simulate churn and return lookup statistics. The first fifth of the run is a warm-up."""
     newcomers = 100 + int(2 * setup.rate * setup.seconds)
     settings = RingRunSettings(
         seed,

@@ -1,4 +1,4 @@
-"""Count the cost of one lookup."""
+"""Counts the responses and timeouts of a lookup."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ from map_reduce.messages.identifiers import Address
 
 @dataclass
 class Cost:
-    """The cost of one lookup, without the asker's requests to itself."""
+    """The responses and timeouts of one lookup, excluding a member's requests to itself."""
 
     answers: int = 0
     timeouts: int = 0
 
     @property
     def path(self) -> int:
-        """Members asked on the way, without the owner, which only confirms (as in SIGCOMM 2001,
-        section 6.3: ½ log2 N does not include the hop to the owner)."""
+        """Path length: the number of members that responded, excluding the owner.
+
+        The owner only confirms the result. This matches SIGCOMM 2001, section 6.3, where ½ log2 N
+        does not include the hop to the owner.
+        """
         return max(0, self.answers - 1)
 
 
 def count_cost(procedure: Procedure[T], cost: Cost, asker: Address | None = None) -> Procedure[T]:
-    """The same procedure, which also counts its requests to others than ``asker``."""
+    """Wrap a procedure so that it adds its requests to ``cost``, except those to ``asker``."""
 
     def counting(ask: Ask) -> Procedure[Message]:
         elsewhere = ask.address != asker

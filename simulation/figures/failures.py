@@ -1,8 +1,8 @@
-"""Measure a ring of which a large part dies at once (SIGCOMM 2001, 6.4; ToN 2003, VI-D).
+"""Measures the simultaneous failure of many members (SIGCOMM 2001, 6.4; ToN 2003, VI-D).
 
-Three questions. What do lookups cost before any member has noticed (:func:`lookups_after`)? Which
-keys are lost, by the number of replicas (:func:`lost_keys`)? How long does the protocol take to
-make the ring ideal again, and how do lookups end then (:func:`healing`)?
+- :func:`lookups_after`: what do lookups cost before any member has noticed the failure?
+- :func:`lost_keys`: how many keys are lost, depending on the number of replicas?
+- :func:`healing`: how long until the ring is ideal again, and how do lookups perform then?
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from simulation.ring.settled import Circle
 from simulation.ring.world import RingWorld
 
 SURE = 1.96
-"""Standard deviations on either side that include 95 % of all cases."""
+"""Half-width of a 95 % confidence interval, in standard deviations."""
 
 
 LOOKUPS_S_MAX = 5
-"""Time for all lookups in a healed ring to end."""
+"""Time allowed for all lookups to finish in a ring that has healed."""
 
 
 def lookups_after(
@@ -36,11 +36,12 @@ def lookups_after(
     seed: int,
     rings: int = 1,
 ) -> Table:
-    """Hops, timeouts and failed lookups right after a failure that no member has noticed.
+    """Tabulate hops, timeouts and failed lookups before any member has noticed a mass failure.
 
-    As in ToN's table II, the hops are the members that answer, including the owner, and the
-    timeouts are the dead ones. A lookup should find the first live member behind the key. The
-    random choice of the dead changes the result by a tenth, so there can be several ``rings``.
+    As in table II of the ToN paper, hops are the members that respond, including the owner, and
+    timeouts are requests to dead members. A lookup should find the key's first live successor. The
+    result varies by about 10 % depending on which members die, so it can be averaged over several
+    ``rings``.
     """
     table = Table(("members", "list", "died", "lookups", "hops", "timeouts", "p99", "failed"))
     for share in shares:
@@ -68,10 +69,10 @@ def lookups_after(
 def lost_keys(
     members: int, keys: int, replicas: Iterable[int], shares: Iterable[float], seed: int
 ) -> Table:
-    """The share of keys all of whose replicas died at once, beside the expected p ** replicas.
+    """Tabulate the fraction of keys that lose all replicas, next to the expected p ** replicas.
 
-    The interval contains 95 % of all rings of this size. Groups overlap, so neighbouring keys are
-    lost together. The deviation is that of as many independent groups as there are members.
+    The interval covers 95 % of all rings of this size. Replica groups overlap, so neighbouring keys
+    are lost together. :func:`deviation` therefore counts one group per member, not one per key.
     """
     table = Table(("members", "replicas", "died", "lost", "expected", "low", "high"))
     for number in replicas:
@@ -94,12 +95,15 @@ def lost_keys(
 
 
 def deviation(members: int, share: float, replicas: int) -> float:
-    """The standard deviation of the share of lost keys, over random rings.
+    """Return the standard deviation of the fraction of lost keys, over random rings.
 
-    A key of the arc before member i is lost if i … i + replicas - 1 all died. Arcs are exponential
-    with mean 1/N, so the sum over arcs of arc * lost has the variance (1/N) * (2 q - q² + 2 Σ
-    (p^(replicas + d) - q²)), q = p ** replicas, d = 1 … replicas - 1; less q²/N, since the arcs add
-    up to one.
+    Let p be ``share``, the probability that a member dies, and let q = p ** replicas. A key in the
+    arc before member i is lost if members i … i + replicas - 1 all die. Arc lengths are exponential
+    with mean 1/N, so the sum of arc * lost over all arcs has the variance::
+
+        (1/N) * (2 q - q² + 2 Σ (p^(replicas + d) - q²)),  d = 1 … replicas - 1
+
+    From this we subtract q²/N, because the arcs add up to one.
     """
     q = share**replicas
     together = sum(share ** (replicas + shift) - q * q for shift in range(1, replicas))
@@ -118,7 +122,10 @@ def healing(
     seed: int,
     view_max: int | None = None,
 ) -> Table:
-    """Virtual seconds until every list and predecessor is right again, and lookups after that."""
+    """Tabulate the virtual time until the ring is ideal again after a mass failure.
+
+    The table also shows how lookups perform in the healed ring.
+    """
     table = Table(
         (
             "members",

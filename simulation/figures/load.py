@@ -1,8 +1,9 @@
-"""Measure keys by node (SIGCOMM 2001, section 6.2, figures 8 and 9).
+"""Measures the distribution of keys over nodes (SIGCOMM 2001, section 6.2, figures 8 and 9).
 
-Hashing alone gives one of n nodes about log n times its share. The paper's solution is virtual
-nodes: each node has many places on the ring. Instead, this library gives each block the best of d
-names, by the load of their owners (``dht/ring/placement.py``).
+With plain hashing, the most loaded of n nodes gets about log n times the mean. The paper's solution
+is virtual nodes, which give each node many positions on the ring. This library instead chooses from
+d candidate names for each block, and picks the one with the least loaded owner
+(``dht/ring/placement.py``).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ COLUMNS = ("rule", "members", "keys", "p1", "p50", "p99", "max")
 def load(
     members: int, keys: Sequence[int], virtual: Iterable[int], choices: Iterable[int], ring: int = 0
 ) -> Table:
-    """Keys by node as shares of the mean, for each rule; percentiles over the nodes."""
+    """Tabulate percentiles of the keys per node, relative to the mean, for each placement rule."""
     table = Table(COLUMNS)
     for number in keys:
         for places in virtual:
@@ -34,7 +35,7 @@ def load(
 
 
 def by_virtual_nodes(members: int, keys: int, places: int, ring: int = 0) -> list[int]:
-    """How many keys each node owns if it has ``places`` places on the ring."""
+    """Return the number of keys that each node owns, with ``places`` virtual nodes per node."""
     named = [
         (identifier_of(f"{address_of(node, ring)}#{place}"), node)
         for node in range(members)
@@ -49,7 +50,7 @@ def by_virtual_nodes(members: int, keys: int, places: int, ring: int = 0) -> lis
 
 
 def by_choice(members: int, keys: int, names: int, ring: int = 0) -> list[int]:
-    """How many keys each node owns if each key takes the best of ``names`` names."""
+    """Return the number of keys that each node owns, with ``names`` candidate names per key."""
     placement = BlockPlacement(Member(address_of(node, ring), 1) for node in range(members))
     for key in range(keys):
         placement.choose([f"key {key}~{choice}" for choice in range(names)], 1)

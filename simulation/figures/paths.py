@@ -1,8 +1,8 @@
-"""Measure how many members a lookup asks, against ½ · log2 N (SIGCOMM 2001, 6.3, figure 10).
+"""Compares the path lengths of lookups with ½ · log2 N (SIGCOMM 2001, 6.3, figure 10).
 
-The paper's members know one successor and their fingers: lists of one. This library has long lists,
-so that the ring survives failures. They also shorten paths: with a list of L, the last log2(L) / 2
-members need not be asked.
+In the paper, a member knows its fingers and one successor, which is a successor list of length one.
+This library uses long lists so that the ring survives failures. They also shorten paths: a list of
+length L saves the last log2(L) / 2 hops.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
 RINGS_OF_MEMBERS = 4096
-"""Small rings vary a lot, so this many members are spread over several rings."""
+"""Total number of members to sample. Small rings vary a lot, so several of them are measured."""
 
 COLUMNS = ("members", "list", "lookups", "mean", "half log2", "p1", "p50", "p99", "max", "wrong")
 
 
 def paths(sizes: Iterable[int], lists: Iterable[int], lookups: int, seed: int) -> Table:
-    """The distribution of path lengths for each size of ring and length of list."""
+    """Tabulate path length statistics for each ring size and successor list length."""
     table = Table(COLUMNS)
     for successors_max in lists:
         for members in sizes:
@@ -41,7 +41,7 @@ def paths(sizes: Iterable[int], lists: Iterable[int], lookups: int, seed: int) -
 
 
 def distribution(members: int, lists: Iterable[int], lookups: int, seed: int) -> Table:
-    """The share of lookups for each path length."""
+    """Tabulate the fraction of lookups that have each path length."""
     table = Table(("members", "list", "length", "share"))
     for successors_max in lists:
         lengths, _ = path_lengths(members, successors_max, lookups, seed)
@@ -53,7 +53,7 @@ def distribution(members: int, lists: Iterable[int], lookups: int, seed: int) ->
 def path_lengths(
     members: int, successors_max: int, lookups: int, seed: int
 ) -> tuple[Counter[int], int]:
-    """The number of lookups by path length, and how many found a wrong owner."""
+    """Return a histogram of path lengths, and the number of lookups that found the wrong owner."""
     draws = RandomStream(seed, f"paths {members}")
     lengths: Counter[int] = Counter()
     wrong = 0
@@ -73,7 +73,7 @@ def mean(lengths: Counter[int]) -> float:
 
 
 def quantile(lengths: Counter[int], share: float) -> int:
-    """The smallest length that covers ``share`` of all lookups."""
+    """Return the smallest path length that covers the fraction ``share`` of all lookups."""
     seen = 0
     for length in sorted(lengths):
         seen += lengths[length]

@@ -1,4 +1,4 @@
-"""Measure the size and speed of the simulator itself."""
+"""Measures the memory use and throughput of the simulator itself."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ RSS_UNIT = 1 if sys.platform == "darwin" else 1024
 def size(
     sizes: Iterable[int], successors_max: int, seconds: int, seed: int, view_max: int | None = None
 ) -> Table:
-    """Run a settled ring for ``seconds`` virtual seconds. One event is a message that arrived or a
-    timeout; rates are per second of processor time. The memory is the peak of the process so far,
-    so the sizes must be in rising order."""
+    """Run a stable ring of each size for ``seconds`` of virtual time, and tabulate the cost.
+
+    An event is a delivered message or a timeout. Rates are per second of CPU time. The memory is
+    the process's peak so far, so the sizes must be in ascending order.
+    """
     table = Table(("members", "view", "seconds", "events", "events each s", "GB", "KB each"))
     for members in sizes:
         settings = RingRunSettings(

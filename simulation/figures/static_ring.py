@@ -1,7 +1,7 @@
-"""Simulate a large ring whose members only answer.
+"""A large ring whose members respond to requests but run no maintenance.
 
-The cost of a lookup in a quiet ring, or in one that has not noticed yet that half of it is dead,
-needs no time and no queue: the production code answers each request at once.
+Measuring a lookup in a stable ring, or in one that has not yet noticed a mass failure, requires no
+clock and no event queue. The production code simply handles each request synchronously.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ PORT = 9000
 
 
 def address_of(number: int, ring: int = 0) -> Address:
-    """The address of a node, as long as real ones are; each ring has different ones."""
+    """Return a node's address, which has a realistic length and differs from ring to ring."""
     return Address(f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}", PORT + ring)
 
 
 def key_of(number: int) -> Identifier:
-    """The place of the key with this number."""
+    """Return the ring identifier of the key with this number."""
     return identifier_of(f"key {number}")
 
 
 class StaticRing:
-    """An ideal ring, some of whose members can be dead without others knowing it.
+    """An ideal ring in which members can die without the others noticing.
 
-    Unless ``view_max`` is given, views are no longer than lists. Then the ring has only lists and
-    fingers, like those of the papers.
+    Unless ``view_max`` is given, membership views are no longer than successor lists. Lookups then
+    use only successor lists and fingers, as in the papers.
     """
 
     def __init__(
@@ -51,7 +51,8 @@ class StaticRing:
         self.rings = {ring.me.address: ring for ring in rings}
 
     def kill(self, share: float, draws: RandomStream) -> set[Member]:
-        """Kill each member with probability ``share``, but not all; return the dead."""
+        """Kill each member with probability ``share``, sparing at least one, and return the
+        dead."""
         dead = {member for member in self.circle.members if draws.chance(share)}
         if len(dead) == len(self.circle.members):
             dead.pop()
@@ -61,9 +62,10 @@ class StaticRing:
         return dead
 
     def look_up(self, start: Member, target: Identifier) -> tuple[Cost, bool]:
-        """The cost for ``start`` to find the owner, and whether it finds the right one.
+        """Look up ``target`` from ``start``, and return the cost and whether the owner is correct.
 
-        This is ``RingMember.lookup``, but no member remembers which others did not answer.
+        This works like ``RingMember.lookup``, except that members do not remember unresponsive
+        peers.
         """
         cost = Cost()
         procedure = count_cost(lookup(target, [start]), cost, asker=start.address)

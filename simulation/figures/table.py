@@ -1,4 +1,4 @@
-"""Print rows as text for people and as CSV for plots."""
+"""Formats the results of an experiment as aligned text, or as CSV for plotting."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Table:
-    """The numbers of one figure."""
+    """The results of one experiment, as rows with named columns."""
 
     columns: tuple[str, ...]
     rows: list[tuple[float | int | str, ...]] = field(default_factory=list)
@@ -19,12 +19,12 @@ class Table:
         self.rows.append(values)
 
     def column(self, name: str) -> list[float | int | str]:
-        """The values of one column."""
+        """Return the values in the named column."""
         place = self.columns.index(name)
         return [row[place] for row in self.rows]
 
     def text(self) -> str:
-        """The aligned table for a terminal."""
+        """Return the table as aligned text for a terminal."""
         lines = [self.columns, *(tuple(map(_shown, row)) for row in self.rows)]
         widths = [max(len(line[i]) for line in lines) for i in range(len(self.columns))]
         return "\n".join(
@@ -33,7 +33,7 @@ class Table:
         )
 
     def csv(self) -> str:
-        """The table for programs."""
+        """Return the table in CSV format."""
         text = io.StringIO()
         writer = csv.writer(text, lineterminator="\n")
         writer.writerow(self.columns)

@@ -1,4 +1,4 @@
-"""Generate lookups, joins and crashes in a running world, at given rates."""
+"""Generates lookups, joins and crashes at given rates in a running simulation."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from simulation.ring.process import MemberProcess
 from simulation.ring.world import RingWorld
 
 SEEDS = 3
-"""Addresses that a joining node knows."""
+"""Number of seed addresses that a joining node knows."""
 
 
 @dataclass
 class Lookups:
-    """The outcomes of lookups, and their total cost."""
+    """Counters for the outcomes of lookups, and for their total cost."""
 
     begun: int = 0
     right: int = 0
-    stale: int = 0  # found a member that is not the current owner
-    failed: int = 0  # found no member
-    clean: int = 0  # right, and without a single timeout
-    at_once: int = 0  # right, and no member but the owner was asked
+    stale: int = 0  # lookups that returned a member other than the current owner
+    failed: int = 0  # lookups that returned no member
+    clean: int = 0  # correct lookups without a timeout
+    at_once: int = 0  # correct lookups that queried only the owner
     answers: int = 0
     timeouts: int = 0
 
@@ -36,16 +36,16 @@ class Lookups:
 
 
 class Traffic:
-    """Events at random times, all drawn from one stream."""
+    """A generator of lookups, joins and crashes at random times, using one random stream."""
 
     def __init__(self, world: RingWorld, draws: RandomStream, lookups: Lookups) -> None:
         self._world = world
         self._draws = draws
         self._lookups = lookups
-        self._fresh = len(list(world.processes()))  # the first unused address
+        self._fresh = len(list(world.processes()))  # index of the first unused address
 
     def at_rate(self, per_s: float, action: Callable[[], None], until_us: int) -> None:
-        """Run the action as a Poisson process: at random times, with this average rate."""
+        """Schedule ``action`` as a Poisson process with a mean rate of ``per_s`` per second."""
         if per_s <= 0:
             return
 
@@ -60,7 +60,7 @@ class Traffic:
         return int(-log(1 - self._draws.below(SECOND_US) / SECOND_US) / per_s * SECOND_US)
 
     def look_up(self, target: Identifier) -> None:
-        """Let a random member look up the target; the outcome is added to the lookups."""
+        """Start a lookup on a random member, and add its outcome to the statistics."""
         lookups = self._lookups
         asker = self._any()
         cost = Cost()
@@ -81,7 +81,7 @@ class Traffic:
         asker.run(count_cost(asker.ring.lookup(target), cost), ended)
 
     def join(self) -> None:
-        """Let a new node join through three members."""
+        """Start a new node, which joins with up to three random members as its seeds."""
         seeds = [self._any().ring.me.address for _ in range(SEEDS)]
         self._world.start(self._fresh).join(list(dict.fromkeys(seeds)))
         self._fresh += 1

@@ -1,9 +1,9 @@
-"""Measure the messages and bytes that maintenance costs each member, against N and churn.
+"""Measures each member's maintenance traffic as a function of the ring size N and of churn.
 
-A member's lists, probes and candidates cost the same in every ring. Only the fingers beyond its
-list grow, with log2(N / L). The figures are what a member sends, as requests and replies, encoded
-as on the wire (msgpack; ``dht/transport/wire.py``). They exclude Pyro4's header of about 40 bytes,
-and TCP's.
+Maintaining the successor list, probing peers and checking candidates cost the same in every ring.
+Only the number of fingers beyond the list grows, with log2(N / L). The statistics cover the
+requests and replies that a member sends, in their wire encoding (msgpack;
+``dht/transport/wire.py``). They exclude Pyro4's header of about 40 bytes, and the TCP header.
 """
 
 from __future__ import annotations
@@ -25,20 +25,22 @@ from simulation.ring.world import RingWorld
 CLUSTER_ID = "0" * 32
 
 FIRST_INCARNATION = 1_700_000_000_000_000_000
-"""Nanoseconds since 1970, as in production, because the length of messages depends on it."""
+"""A realistic incarnation number (nanoseconds since 1970), because it affects message sizes."""
 
 WARM_UP_S = 10
-"""Time for detectors to find the first dead members."""
+"""Warm-up time before measuring, in which the failure detectors find the first dead members."""
 
 COLUMNS = (
     *("members", "list", "session s", "seconds", "messages each s", "bytes each s", "fingers"),
     *("Neighbours", "Route", "other"),
 )
-"""The last three: bytes per second for these replies, and for all other messages."""
+"""Columns of the maintenance table. The last three are bytes per second, for ``Neighbours``
+replies, ``Route`` replies and all other messages.
+"""
 
 
 class MessageMeter:
-    """Counts the messages that are sent."""
+    """Counts the sent messages and their encoded bytes, by message type."""
 
     def __init__(self) -> None:
         self.messages: Counter[str] = Counter()
@@ -46,11 +48,9 @@ class MessageMeter:
         self._encode = msgspec.msgpack.Encoder().encode
 
     def request(self, sender: Member | None, message: Message) -> None:
-        """A request is sent."""
         self._count(message, Request(CLUSTER_ID, sender, message))
 
     def reply(self, message: Message) -> None:
-        """A reply is sent."""
         self._count(message, message)
 
     def _count(self, message: Message, sent: Request | Message) -> None:
@@ -67,10 +67,11 @@ def upkeep(
     seed: int,
     view_max: int | None = None,
 ) -> Table:
-    """What one member sends per second, on average.
+    """Tabulate the mean number of messages and bytes that one member sends per second.
 
-    ``sessions_s``: the average time until a member crashes; as many join as crash. 0: no member
-    joins or crashes.
+    Args:
+        sessions_s: the mean times until a member crashes. Members join at the same rate as they
+            crash. A time of 0 means no churn.
     """
     table = Table(COLUMNS)
     for session_s in sessions_s:

@@ -1,8 +1,8 @@
-"""Measure hops and memory with a membership view (Gupta, Liskov and Rodrigues, NSDI 2004).
+"""Measures hops and memory with a membership view (Gupta, Liskov and Rodrigues, NSDI 2004).
 
-Every member of a ring of up to ``members_max`` knows the others, and a lookup asks the owner at
-once. The memory is measured on one member: the bytes of all objects that it would need in its own
-process.
+In a ring of up to ``members_max`` members, each member knows all others, so a lookup goes directly
+to the owner. Memory is measured for one member, as the size of all objects that it would need in a
+process of its own.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from simulation.figures.static_ring import StaticRing, key_of
 from simulation.figures.table import Table
 
 CODE = (type, ModuleType, FunctionType, MethodType, BuiltinFunctionType)
-"""Objects that all members share."""
+"""Types of code objects. All members share them, so they do not count as a member's memory."""
 
 
 def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table:
-    """Members asked on the way, share of lookups that asked the owner at once, and KB of memory."""
+    """Tabulate the mean path length, the fraction of one-hop lookups, and KB per member."""
     table = Table(("members", "view", "lookups", "path", "at once", "wrong", "KB", "fingers"))
     for members in sizes:
         ring = StaticRing(members, 16, view_max=view_max)
@@ -44,7 +44,7 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
 
 
 def deep_size_bytes(ring: RingMember) -> int:
-    """The size of all objects that can be reached from the member, except code."""
+    """Return the total size of all objects that are reachable from the member, except code."""
     seen: dict[int, object] = {}
     reached: list[object] = [ring]
     while reached:

@@ -1,4 +1,4 @@
-"""``python -m simulation.jobs``: run whole jobs under faults, decided by seeds."""
+"""``python -m simulation.jobs``: simulate whole jobs under faults, with one run per seed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COMMAND = "python -m simulation.jobs"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     description = "Run jobs in virtual time under faults. One seed decides everything."
     parser = command.parser(COMMAND, description, MUTANTS)
     parser.add_argument("--restarts", action="store_true", help="nodes return with their disks")

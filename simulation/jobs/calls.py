@@ -1,4 +1,4 @@
-"""Simulates the calls of an attempt that has an allowance."""
+"""Simulates the calls of an attempt that has a concurrency and rate quota."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STEP_S = 0.05
 
 
 class CallingPool(SimulatedPool):
-    """A pool whose attempts can also make calls."""
+    """A simulated worker pool that also runs attempts with call limits."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -56,9 +56,15 @@ def make_calls(
     last_calls_s: list[float | None],
     on_answers: Callable[[int], None],
 ) -> VirtualProcess[None]:
-    """Make one call for each record of the attempt, as its allowances permit. Their times are
-    added to ``run.calls``. ``last_calls_s`` has the time of the last call of each idle worker.
-    ``on_answers`` is told at each step how many of the first records have their answers."""
+    """Make one call for each of the attempt's records, as fast as its quotas permit.
+
+    The start and end time of each call are appended to ``run.calls``.
+
+    Args:
+        last_calls_s: the time of each idle worker's last call.
+        on_answers: called at each step with the number of leading records whose calls have
+            finished.
+    """
     link.connect(lambda: None)
     latest = link.take()
     assert latest is not None

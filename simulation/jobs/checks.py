@@ -1,8 +1,8 @@
-"""Checks a scheduler after every event, from outside.
+"""Checks a job scheduler's invariants after every event, independently of its own bookkeeping.
 
-:func:`check` looks at one moment and recounts everything, so it takes
-time in proportion to the number of tasks. :class:`SchedulerCheck` looks at changes from event to
-event. Both raise AssertionError with the problem and its task or node.
+:func:`check` inspects a single state and recounts everything, so its cost is proportional to the
+number of tasks. :class:`SchedulerCheck` inspects the transitions between states. Both raise an
+AssertionError that names the problem and the affected task or node.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ PROGRESS_OF_PHASE = {
 
 
 def check(scheduler: JobScheduler) -> None:
-    """Check everything that must hold between two events.
+    """Check all invariants that must hold between two events.
 
     Raises:
-        AssertionError: something does not hold; the message says what.
+        AssertionError: an invariant is violated. The message describes the violation.
     """
     _check_tasks(scheduler)
     _check_attempts(scheduler)
@@ -82,7 +82,8 @@ def _check_tasks(scheduler: JobScheduler) -> None:
     for attempt in scheduler.attempts.values():
         in_flight.setdefault(attempt.task, []).append(attempt)
     is_failing = scheduler.stream is not None and scheduler.stream.failure is not None
-    is_given_up = False  # the task at which a stream fails, and all later ones
+    # When a streaming stage fails, the failed task and all later tasks are abandoned.
+    is_given_up = False
     for task in _tasks(scheduler):
         name = f"{task.phase} task {task.index}"
         running = in_flight.get(task, [])
@@ -123,7 +124,7 @@ def _check_tasks(scheduler: JobScheduler) -> None:
 
 
 def _check_parts(maps: list[MapTask]) -> None:
-    """Check that the tasks of a split have each of its records once, in order."""
+    """Check that the tasks of each split cover all of its records exactly once, in order."""
     for task, after in pairwise([None, *maps, None]):
         if after is not None and (task is None or task.index != after.index):
             assert after.first == 0, f"the first records of split {after.index} are in no task"
@@ -182,6 +183,7 @@ def _check_tally(scheduler: JobScheduler) -> None:
 
 
 def _check_slots_used(scheduler: JobScheduler) -> None:
+    """Check that no slot is idle while a task that could run in it is waiting."""
     ledger = scheduler.ledger
     queue = scheduler.map_queue if ledger.maps_missing else scheduler.final_queue
     commits = scheduler.commits
@@ -191,7 +193,8 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
     if ledger.maps_total * scheduler.nodes.slots_total >= scheduler.limits.sources_per_event_max:
         return
     if scheduler.calls is not None and scheduler.calls.shares.is_limited:
-        return  # tasks also wait for shares of the limits
+        # With call limits, a task can also be waiting for a quota.
+        return
     for node in scheduler.nodes.awake():
         if node.queued < 0:
             for task in queue:
@@ -202,14 +205,19 @@ def _check_slots_used(scheduler: JobScheduler) -> None:
 
 
 class ListedParts:
-    """The parts that any master of a job has listed for a client, who may have handed them out."""
+    """The output parts that any of a job's masters has listed for a client.
+
+    The client might already have yielded these parts to the user, so they must never change.
+    """
 
     def __init__(self) -> None:
         self.parts: dict[tuple[int, int], OutputPart] = {}
-        self._epochs: dict[tuple[int, int], int] = {}  # the earliest that has listed each
+        # The earliest epoch in which each part was listed.
+        self._epochs: dict[tuple[int, int], int] = {}
 
     def check(self, stream: PartStream, epoch: int) -> None:
-        """Check that a master lists what earlier ones did, and nothing that contradicts another."""
+        """Check that a master lists all parts of earlier masters, unchanged and without
+        overlaps."""
         ready = {part.span.place: part for part in stream.ready if part.span is not None}
         assert len(ready) == len(stream.ready), "a part is listed twice, or without its place"
         for place, part in ready.items():
@@ -224,18 +232,18 @@ class ListedParts:
 
 
 class WrittenLedger:
-    """The written records of a job, from which another master can continue."""
+    """A model of a job's persisted ledger, from which another master could resume the job."""
 
     def __init__(self) -> None:
         self.numbers: set[int] = set()
-        self.maps: dict[tuple[int, int], MapWin] = {}  # by split and first record
+        self.maps: dict[tuple[int, int], MapWin] = {}  # (split, first record) -> committed output
         self.finals: dict[int, FinalWin] = {}
-        self.troubles: dict[str, tuple[FailureHistory, ...]] = {}  # by shard
+        self.troubles: dict[str, tuple[FailureHistory, ...]] = {}  # shard label -> failures
         self.cuts: tuple[int, ...] | None = None
         self.ending: JobEnd | None = None
 
     def write(self, batch: Commit) -> None:
-        """Write a batch as the records do: each shard replaces the previous one."""
+        """Apply a commit batch. As in the DHT, each shard replaces its previous version."""
         assert self.ending is None, "a batch is written after the end"
         self.numbers.add(batch.number)
         for label, shard in batch.shards:
@@ -246,7 +254,7 @@ class WrittenLedger:
             again = not self.finals and batch.cuts[0] == 0
             before = self.cuts or ()
             assert again or {*before} <= {*batch.cuts}, "the job is cut twice"
-            # Shards are written before the cuts, and a master can die between the two.
+            # Shards are written before the partition boundaries, and a master can die in between.
             assert all(before[task] == batch.cuts[task] for task in self.finals), (
                 "the ledger has an output for other partitions than those of its task"
             )
@@ -260,8 +268,11 @@ class WrittenLedger:
 
 
 class SchedulerCheck:
-    """Checks a scheduler's changes. Call :meth:`step` after every event, and :meth:`written` before
-    it learns that a batch was written. :attr:`ledger` is what another master would then find."""
+    """Checks a scheduler's state transitions and effects.
+
+    Call :meth:`step` after every event, and :meth:`written` before the scheduler learns that a
+    batch was written. :attr:`ledger` is then the state that a new master would find.
+    """
 
     def __init__(
         self,
@@ -271,15 +282,19 @@ class SchedulerCheck:
     ) -> None:
         self._scheduler = scheduler
         self.listed = ListedParts() if listed is None else listed
-        self._started: dict[tuple[str, int, int], int] = {}  # number of attempts at each task
-        self._reduced: set[tuple[int, int]] = set()  # map tasks whose outputs a reduce task had
+        # The number of attempts that were started for each task.
+        self._started: dict[tuple[str, int, int], int] = {}
+        # The map tasks whose outputs were assigned to a reduce task.
+        self._reduced: set[tuple[int, int]] = set()
         self._finals: dict[int, tuple[AttemptId | None, OutputPart | None]] = {}
-        self._told: set[AttemptId] = set()  # of idle slots
+        # The attempts that were notified of idle slots.
+        self._told: set[AttemptId] = set()
         self._shown = Progress()
         self._over = False
         self._batch: Commit | None = None
         self.ledger = WrittenLedger() if ledger is None else ledger
-        self.ledger.numbers.clear()  # each master starts its own numbers
+        # Each master numbers its batches independently.
+        self.ledger.numbers.clear()
 
     def written(self, batch: Commit) -> None:
         self.ledger.write(batch)
@@ -353,7 +368,7 @@ class SchedulerCheck:
             self._check_sources(start.work)
 
     def _check_backup(self, backup: Attempt) -> None:
-        """Check that a backup uses an idle slot that no task needs, and that backups are few."""
+        """Check that a backup attempt uses a slot that no task needs, within the backup limit."""
         scheduler = self._scheduler
         assert scheduler.backups.on, "backups are switched off"
         queue = scheduler.map_queue if scheduler.ledger.maps_missing else scheduler.final_queue
@@ -404,11 +419,11 @@ class SchedulerCheck:
 
 
 class CheckedScheduler(ObservedScheduler):
-    """A master's scheduler that checks each event and its effects.
+    """A job scheduler that checks its invariants and effects after each event.
 
     Args:
-        problems: a list for what it finds.
-        listed: by all masters of the job.
+        problems: the list to which violations are appended.
+        listed: the parts that any of the job's masters has listed.
     """
 
     def __init__(
@@ -436,7 +451,7 @@ class CheckedScheduler(ObservedScheduler):
 
 
 def _initial_ledger(event: Event) -> WrittenLedger:
-    """Return the ledger with which a master begins."""
+    """Return the ledger that a master starts with, which is empty except after a takeover."""
     ledger = WrittenLedger()
     if isinstance(event, TakenOver):
         ledger.maps.update(((win.task, win.first), win) for win in event.written.maps)
@@ -447,7 +462,7 @@ def _initial_ledger(event: Event) -> WrittenLedger:
 
 @dataclass
 class CheckedCluster(SimulatedCluster):
-    """A cluster whose masters check their schedulers."""
+    """A simulated cluster whose masters use a :class:`CheckedScheduler`."""
 
     create_pool: type[CallingPool] = CallingPool
     listed_parts: ListedParts = field(default_factory=ListedParts)

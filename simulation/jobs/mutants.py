@@ -1,4 +1,4 @@
-"""Run the code of jobs without one of its rules, to check that the judge finds the error."""
+"""Mutants of the job code, each of which omits one rule, to show that the judge detects bugs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from map_reduce.scheduling.runner import retained_outcomes, state
 
 
 class JobMutant(NamedTuple):
-    """``new`` replaces an attribute."""
+    """A patch that replaces an attribute of ``owner`` with ``new``."""
 
     owner: Any
     attribute: str
@@ -148,19 +148,19 @@ STAGE_MUTANTS: dict[str, JobMutant] = {
         journal.Journal, "read_stage_ends", _without_stage_ends
     ),
 }
-"""Mutants that only pipelines show; ``tests/client/pipeline`` runs them."""
+"""Mutants that only affect pipelines. The tests in ``tests/client/pipeline`` run them."""
 
 STREAM_MUTANTS: dict[str, JobMutant] = {
     "a-part-is-listed-before-it-is-written": JobMutant(
         streaming.PartStream, "add", _listing_at_once
     ),
 }
-"""Mutants that only a stage which streams shows."""
+"""Mutants that only affect a streaming stage."""
 
 
 @contextmanager
 def mutated(name: str | None) -> Iterator[None]:
-    """Remove the rule called ``name``; None removes nothing."""
+    """Apply the named mutant for the duration of the ``with`` block. None applies no mutant."""
     if name is None:
         yield
         return

@@ -1,4 +1,4 @@
-"""Simulates the outputs of an attempt with calls: its pieces, and its last output."""
+"""Simulates the partial outputs and the final output of an attempt with call limits."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from simulation.jobs.staged_work import StagedUserWork
 
 
 class SimulatedPieces:
-    """Computes the outputs of one attempt, whose waits for calls pass in virtual time.
+    """Computes the outputs of one attempt whose calls take virtual time.
 
     Args:
-        order: the attempt's, without the records that it has given back.
+        order: the attempt's order, excluding any records that the attempt has returned unprocessed.
     """
 
     def __init__(
@@ -41,7 +41,8 @@ class SimulatedPieces:
         self._calls_counted = 0
 
     def hand_over(self, answered: int) -> None:
-        """Make a piece of those of the first ``answered`` records that are not in a piece yet."""
+        """Emit a partial output for the first ``answered`` records, except those already
+        emitted."""
         end = self._run.records.start + answered
         if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
             return

@@ -1,4 +1,4 @@
-"""Adds the faults that the simulation of a user's job does not have."""
+"""Extends job plans with faults that the public simulator for users' jobs does not inject."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from map_reduce.testing.virtual_cluster.plan import CENTISECOND_US, JobFault, Jo
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
 STAGE_CHANGE_US = 150_000
-"""About how long it takes to write the end of a stage, and to start the tasks of the next one."""
+"""Approximate time to commit a finished stage and start the next stage's tasks."""
 
 
 def with_cancels(plan: JobPlan) -> JobPlan:
-    """Return the plan, for some seeds with a request to cancel the job."""
+    """Return the plan, with a request to cancel the job added for about one seed in five."""
     draws = RandomStream(plan.seed, "job cancelling")
     if not draws.chance(0.2):
         return plan
@@ -21,7 +21,7 @@ def with_cancels(plan: JobPlan) -> JobPlan:
 
 
 def with_restarts(plan: JobPlan) -> JobPlan:
-    """Return the plan with restarts in place of its deaths: of one node, or of all at once."""
+    """Return the plan with its deaths replaced by restarts, of either one node or all nodes."""
     draws = RandomStream(plan.seed, "job restarts")
     acts = [act for act in plan.acts if act.kind not in ("crash", "vanish")]
     for _ in range(draws.within(1, 2)):
@@ -32,8 +32,11 @@ def with_restarts(plan: JobPlan) -> JobPlan:
 
 
 def with_overload(plan: JobPlan) -> JobPlan:
-    """Return the plan on nodes whose every step is slow, for ever. Of its faults, only the deaths
-    remain. Nodes notice only a part of the delays, as real ones do."""
+    """Return the plan with permanently overloaded nodes, on which every step is slow.
+
+    Node deaths are the only faults that remain. Like real nodes, the simulated ones notice only
+    part of their delays.
+    """
     draws = RandomStream(plan.seed, "job overload")
     step_s_max = draws.one_of((2.0, 4.0, 8.0))
     deaths = (act for act in plan.acts if act.kind in ("crash", "vanish"))
@@ -48,8 +51,10 @@ def with_overload(plan: JobPlan) -> JobPlan:
 
 
 def spread_over_stages(plan: JobPlan, stages: int) -> JobPlan:
-    """Return the plan with its faults in any stage of a pipeline; half of those after the first
-    stage are at about the moment when one stage follows another."""
+    """Return the plan with its faults distributed over the stages of a pipeline.
+
+    After the first stage, half of the faults occur close to the transition between two stages.
+    """
     draws = RandomStream(plan.seed, "job stages")
     acts = []
     for act in plan.acts:

@@ -1,10 +1,10 @@
-"""Runs a job with restarts, cancellations and faults between stages, and checks two more rules.
+"""Runs a job with restarts, cancellations and faults between stages, and checks two extra rules.
 
-J1  The scheduler's invariants hold, after each event of each master. Among them: nothing follows
-    from an output before it is in the ledger, the end is written before it is reported, and no slot
-    is free while a task waits.
-J7  If a node was asked to cancel the job, and lives, soon no more attempts begin, and the reported
-    end is either the cancellation or the result.
+J1  The scheduler's invariants hold after each event of each master. In particular, nothing depends
+    on an output before it is in the ledger, the job's outcome is written before it is reported, and
+    no slot is idle while a task waits.
+J7  If a node receives a request to cancel the job and stays alive, new attempts soon stop, and the
+    reported outcome is either the cancellation or the result.
 """
 
 from __future__ import annotations
@@ -25,27 +25,34 @@ from map_reduce.testing.virtual_cluster.world import (
 from simulation.jobs.checks import CheckedCluster
 
 NEEDLESS_TAKEOVERS_MAX = 4
-"""Of overloaded masters. After these the lease is longer than the slowest step."""
+"""Maximum number of unnecessary takeovers from overloaded masters.
+
+After this many takeovers, the lease is longer than the slowest step.
+"""
 
 CANCEL_S_MAX = 1.5
-"""After this time the master knows that the job must end, if no fault happens."""
+"""Maximum time until the master learns of a cancellation, in the absence of faults."""
 
 RECOVERY_S = 8.0
-"""After this time another master is at work, after any fault."""
+"""Maximum time after any fault until a master is running the job again."""
 
 
 class CheckedRun(JobRun):
-    """One run of a job under a plan of ``plan.py``."""
+    """One run of a job under a plan from ``plan.py``, which also checks rules J1 and J7."""
 
     cluster_type = CheckedCluster
 
     def __init__(self, plan: JobPlan, work: SimulatedWork, *, readable: bool = False) -> None:
         super().__init__(plan, work, readable=readable)
         self.cluster.on_store = self._on_store
-        self.cancelled_s: float | None = None  # when a node agreed to cancel the job
-        self.scheduled: list[JobFault] = []  # with their times since the start
-        self._stage = 1  # the first one whose end no master has begun to write
-        self._restarting = 0  # nodes that are down and will return
+        # The time at which a node accepted a request to cancel the job.
+        self.cancelled_s: float | None = None
+        # The faults scheduled so far, with times relative to the start of the run.
+        self.scheduled: list[JobFault] = []
+        # The first stage whose completion no master has started to write.
+        self._stage = 1
+        # The number of nodes that are down and will restart.
+        self._restarting = 0
 
     def _schedule_faults(self, stage: int = 0) -> None:
         for act in self.plan.acts:

@@ -21,12 +21,13 @@ from map_reduce.testing.virtual_cluster.work import UserWork
 
 
 class StagedUserWork(UserWork):
-    """Also gives attempts their stored splits and side inputs."""
+    """A :class:`UserWork` that also provides attempts with stored splits and side inputs."""
 
     def outcome(self, order: StartAttempt, node: int) -> Outcome:
         try:
             return super().outcome(order, node)
-        except ClusterError as error:  # a block of its input was deleted
+        except ClusterError as error:
+            # One of the attempt's input blocks was deleted.
             return to_failed_outcome(error, order.attempt, f"node {node}")
 
     def _local(self, order: StartAttempt) -> LocalInput:
@@ -46,7 +47,7 @@ class StagedUserWork(UserWork):
         return self.write_file(b"".join(map(self._read_part, parts)))
 
     def write_file(self, data: bytes) -> Path:
-        """Return a new file with these bytes, which is deleted with the run."""
+        """Write ``data`` to a new file and return its path. The file is deleted after the run."""
         path = self._new_path()
         path.write_bytes(data)
         return path

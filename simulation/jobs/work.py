@@ -1,8 +1,9 @@
-"""Jobs whose attempts do made-up work, so that they need no functions.
+"""Synthetic jobs, whose attempts produce outcomes without running any functions.
 
-A map output is a list of sizes, some of them zero. A result names the pieces from which it was
-made, so that missing, doubled or misplaced pieces are found. In a mixed plan, reduce cannot use the
-first outputs of two of three maps together with those of others.
+A map output is only a list of partition sizes, some of which are zero. A result lists the segments
+from which it was built, so missing, duplicated and misplaced segments can be detected. In a *mixed*
+plan, two of every three map tasks first produce an output that a reduce task cannot combine with
+the other outputs.
 """
 
 from __future__ import annotations
@@ -39,22 +40,22 @@ from map_reduce.testing.virtual_cluster.work import make_job_spec
 from simulation.jobs.run import run_job_plan
 
 RECORDS = 10
-"""Records in a split of :class:`SyntheticWork`."""
+"""Number of records in each split of :class:`SyntheticWork`."""
 
 
 def partition_sizes(split: int, partitions: int, records: range) -> tuple[int, ...]:
-    """Return the sizes of a map's output for some records of a split; some partitions are empty."""
+    """Return the partition sizes of the map output for a range of records. Some sizes are zero."""
     each = len(records) * 100
     return tuple((split * 7 + partition * 3) % 4 * each for partition in range(partitions))
 
 
 def _text(index: int) -> Split:
-    """Return a split whose number of lines is unknown before it is read."""
+    """Return a text split, whose number of lines is unknown until it is read."""
     return BlockText(BlockRef("", 10 * RECORDS, b""), "", 0, index, TextFormat())
 
 
 def _compress(sizes: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the stored sizes of a map output. Only some outputs are compressed."""
+    """Return a map output's compressed partition sizes, or ``()`` if it is not compressed."""
     return tuple(-(-size // 3) for size in sizes) if sum(sizes) % 3 else ()
 
 
@@ -69,8 +70,9 @@ class SyntheticWork:
         self._splits = self._partitions = 0
         self.blocks: dict[str, bytes] = {}
         self._mixed = False
-        self._useless: set[str] = set()  # names of map outputs
-        self._records: dict[str, range] = {}  # the records of each map output
+        # The names of the map outputs that cannot be combined with the others.
+        self._useless: set[str] = set()
+        self._records: dict[str, range] = {}  # map output name -> its input records
 
     def spec(self, birth: Birth, plan: JobPlan) -> JobSpec:
         self._mixed = plan.mixed
@@ -121,6 +123,7 @@ class SyntheticWork:
         return useless if len(useless) < len(work.sources) else ()
 
     def wrong(self, ending: JobEnd) -> str | None:
+        """Describe the first error in the job's result, or return None if it is correct."""
         contents = [json.loads(part.inline) for part in ending.parts]
         if any(pieces != sorted(pieces) for pieces in contents):
             return "pieces are not in the order of the input"
@@ -139,5 +142,5 @@ class SyntheticWork:
 
 
 def carry_out(plan: JobPlan, *, readable: bool = False) -> JobVerdict:
-    """Run a plan with such work."""
+    """Run a job plan with :class:`SyntheticWork`, and return the verdict."""
     return run_job_plan(plan, SyntheticWork(), readable=readable)
