@@ -99,16 +99,16 @@ def _explore(flags: argparse.Namespace) -> int:
         by_asking=flags.by_asking,
         kind=_mutants()[flags.mutant] if flags.mutant else RingMember,
     )
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     findings = explore(ring, flags.explore, healing=flags.healing)
-    took_s = time.perf_counter() - began_s
+    elapsed_s = time.perf_counter() - start_s
     for line in findings.wrong:
         print(line)
     verdict = "something is wrong" if findings.wrong else "nothing wrong"
     extent = "all there are" if findings.exhausted else f"all within {findings.depth} steps checked"
     print(
         f"{findings.states} states, {extent}, by {findings.steps} transitions: {verdict}; "
-        f"{findings.steps / took_s:.0f} each second"
+        f"{findings.steps / elapsed_s:.0f} each second"
     )
     return 1 if findings.wrong else 0
 

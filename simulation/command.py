@@ -106,7 +106,7 @@ def run_command(
         return print_table(("rule taken out", *columns), _rows(flags, make_case, mutants, columns))
     if flags.trace or flags.keep is not None:
         return _replay(make_case(flags.seed, flags), flags.keep)
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     total: Counter[str] = Counter()
     work: Counter[str] = Counter()
     for seed in range(flags.seed, flags.seed + flags.seeds):
@@ -117,9 +117,9 @@ def run_command(
         work += verdict.work
         failed = int(verdict.violation is not None)
         total.update(runs=1, events=verdict.events, checks=verdict.checks, failed=failed)
-        if flags.minutes is not None and time.perf_counter() - began_s > 60 * flags.minutes:
+        if flags.minutes is not None and time.perf_counter() - start_s > 60 * flags.minutes:
             break
-    rate = total["events"] / (time.perf_counter() - began_s)
+    rate = total["events"] / (time.perf_counter() - start_s)
     print(
         f"{total['runs']} runs, {total['failed']} failed; {total['events']} events "
         f"({rate:.0f} each second), {total['checks']} checks"

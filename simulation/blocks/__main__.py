@@ -35,9 +35,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _case(seed: int, flags: argparse.Namespace) -> Case[BlockPlan]:
     mutant = MUTANTS[flags.mutant] if flags.mutant else UNMUTATED
-    taken_out = f" --mutant {flags.mutant}" if flags.mutant else ""
+    mutant_flag = f" --mutant {flags.mutant}" if flags.mutant else ""
     return Case(
-        f"{COMMAND} --seed {seed}{taken_out}" + " --uploads" * flags.uploads,
+        f"{COMMAND} --seed {seed}{mutant_flag}" + " --uploads" * flags.uploads,
         draw_plan(seed, uploads=flags.uploads),
         lambda plan: run_plan(plan, mutant=mutant, readable=flags.trace),
     )

@@ -115,10 +115,10 @@ class Store:
         if entry is None or entry[0] != ref:
             entry = (ref, bytearray(ref.size_bytes), ReceivedRanges(ref.size_bytes))
             self._partial[ref.name] = entry
-        _, buffer, pieces = entry
-        pieces.add(offset, len(data))
+        _, buffer, received = entry
+        received.add(offset, len(data))
         buffer[offset : offset + len(data)] = data
-        if not pieces.complete:
+        if not received.complete:
             return False
         del self._partial[ref.name]
         file = StoredBlock(ref, bytes(buffer))

@@ -179,12 +179,13 @@ class BlockJudge:
             history = self.histories[name]
             if number not in history.sound:
                 continue
-            left = len(history.sound) - 1
+            remaining = len(history.sound) - 1
             history.taken += 1
             if not in_order:
                 history.losses += 1
-            elif left:  # fewer nodes, fewer copies
-                history.floor = min(history.floor, history.losses + left)
+            elif remaining:
+                # The ring has shrunk, so the block has fewer copies and tolerates fewer losses.
+                history.floor = min(history.floor, history.losses + remaining)
             else:
                 others = [other for other in self._world.disks if name in other.files]
                 self.require(
@@ -256,8 +257,8 @@ class BlockJudge:
         self.came_back = 0
         self.lost = 0
         for name, history in self.histories.items():
-            place = identifier_of(name)
-            by_distance = sorted(nodes, key=lambda p: distance(place, p.ring.me.identifier))
+            position = identifier_of(name)
+            by_distance = sorted(nodes, key=lambda p: distance(position, p.ring.me.identifier))
             group = by_distance[: self._world.replicas]
             holders = [p for p in nodes if name in p.disk.files]
             if self.over(name):
@@ -266,9 +267,9 @@ class BlockJudge:
                 else:
                     self.came_back += bool(holders)
             elif holders and not _is_in_place(name, holders, group):
-                have = _host_names(holders)
-                should = _host_names(group)
-                wrong.append(f"{name} is on {have}, not on {should}")
+                actual = _host_names(holders)
+                expected = _host_names(group)
+                wrong.append(f"{name} is on {actual}, not on {expected}")
             elif any(not p.disk.files[name].sound for p in holders):
                 wrong.append(f"a copy of {name} is damaged")
             elif not holders:

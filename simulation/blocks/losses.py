@@ -28,9 +28,9 @@ second.
 
 def group_of(seed: int, number: int) -> list[int]:
     """Return the node numbers of a block's replica group, starting with the owner."""
-    place = identifier_of(draw_block(seed, number, own=False)[0].name)
+    key = identifier_of(draw_block(seed, number, own=False)[0].name)
     nodes = range(NODES)
-    return sorted(nodes, key=lambda n: distance(place, Address(f"n{n}", 1).identifier))[:REPLICAS]
+    return sorted(nodes, key=lambda n: distance(key, Address(f"n{n}", 1).identifier))[:REPLICAS]
 
 
 def plan_deaths(
@@ -53,11 +53,11 @@ def plan_deaths(
     acts.append(PlanEvent(SECOND_US + 1, BlockKind.PUT, (group[0], 0)))
     acts += [PlanEvent(4 * SECOND_US, BlockKind.PUT, (0, number)) for number in range(1, BLOCKS)]
     at_us = 5 * SECOND_US if holders == REPLICAS else SECOND_US + 900_000
-    for place in deaths:
+    for index in deaths:
         if data_folders:
-            acts.append(PlanEvent(at_us, RingActKind.CRASH, (group[place],)))
+            acts.append(PlanEvent(at_us, RingActKind.CRASH, (group[index],)))
         else:
-            acts.append(PlanEvent(at_us, BlockKind.LOSE, (group[place],)))
+            acts.append(PlanEvent(at_us, BlockKind.LOSE, (group[index],)))
         at_us += apart_s * SECOND_US
     acts.sort(key=lambda act: act.at_us)
     persistent = frozenset(range(NODES)) if data_folders else frozenset[int]()

@@ -87,8 +87,8 @@ class NeverRepairs(RepairPlanner):
     """A mutant that never replaces missing copies."""
 
     def step(self) -> BlockProcedure[RepairReport]:
-        mended, unmended = yield from self._check_blocks()
-        return RepairReport(None, mended, unmended)
+        repaired, unrepaired = yield from self._check_blocks()
+        return RepairReport(None, repaired, unrepaired)
 
 
 class KeepsStrays(RepairPlanner):
@@ -106,8 +106,8 @@ class NeverFetches(RepairPlanner):
         self, predecessor: Member, successors: Sequence[Member]
     ) -> BlockProcedure[ArcPlan]:
         plan = yield from super()._plan_arc(predecessor, successors)
-        lacking = {fetch.ref for fetch in plan.fetches}
-        sends = tuple(send for send in plan.sends if send.ref not in lacking)
+        missing = {fetch.ref for fetch in plan.fetches}
+        sends = tuple(send for send in plan.sends if send.ref not in missing)
         return plan._replace(fetches=(), sends=sends)
 
 
@@ -168,10 +168,10 @@ class AcceptsAfterHandOver(RepairPlanner):
     """A mutant that still accepts new blocks after its handover."""
 
     def admit(self, ref: BlockRef) -> No | None:
-        gone = self._has_handed_over
+        has_handed_over = self._has_handed_over
         self._has_handed_over = False
         refusal = super().admit(ref)
-        self._has_handed_over = gone
+        self._has_handed_over = has_handed_over
         return refusal
 
 

@@ -99,8 +99,8 @@ def draw_plan(seed: int, *, uploads: bool = False) -> BlockPlan:
     draws = RandomStream(seed, "shape")
     nodes = draws.within(2, 8)
     replicas = draws.one_of((5, 5, 3))
-    share = draws.one_of((0.0, 0.5, 1.0))
-    persistent = frozenset(node for node in range(nodes) if draws.chance(share))
+    persistent_chance = draws.one_of((0.0, 0.5, 1.0))
+    persistent = frozenset(node for node in range(nodes) if draws.chance(persistent_chance))
     heedless = draws.chance(0.2)
     faults = draws.within(2, 14)
     acts = _draw_joins(RandomStream(seed, "joins"), nodes)
@@ -110,8 +110,8 @@ def draw_plan(seed: int, *, uploads: bool = False) -> BlockPlan:
     acts += _draw_faults(RandomStream(seed, "faults"), nodes, faults)
     if len(persistent) == nodes and draws.chance(0.5):
         at_us = draws.within(10 * SECOND_US, FAULTS_S * SECOND_US)
-        dark_us = draws.within(SECOND_US // 10, 5 * SECOND_US)
-        acts.append(PlanEvent(at_us, BlockKind.BLACKOUT, (draws.below(nodes),), dark_us))
+        outage_us = draws.within(SECOND_US // 10, 5 * SECOND_US)
+        acts.append(PlanEvent(at_us, BlockKind.BLACKOUT, (draws.below(nodes),), outage_us))
     acts.sort(key=lambda act: act.at_us)
     quiet_us = max([FAULTS_S * SECOND_US, *(act.at_us + act.duration_us for act in acts)])
     return BlockPlan(seed, nodes, replicas, persistent, heedless, tuple(acts), quiet_us)
@@ -147,8 +147,8 @@ def _draw_work(draws: RandomStream, nodes: int) -> list[PlanEvent]:
             acts.append(PlanEvent(read_us, reader, (draws.below(nodes), number)))
     for _ in range(draws.below(4)):
         at_us = draws.within(5 * SECOND_US, FAULTS_S * SECOND_US)
-        nodes_ = (draws.below(nodes), draws.below(JOBS), draws.below(2))
-        acts.append(PlanEvent(at_us, BlockKind.END, nodes_))
+        arguments = (draws.below(nodes), draws.below(JOBS), draws.below(2))
+        acts.append(PlanEvent(at_us, BlockKind.END, arguments))
     return acts
 
 

@@ -138,11 +138,15 @@ class BlockProcess(MemberProcess):
             return self._hold(message)
         if isinstance(message, GetPiece) and names.is_kept(message.name) and self.world.on_relay:
             self.world.on_relay(self.number)
-        is_hasty = not self.world.mutant.keeps_first
-        if is_hasty and isinstance(message, PutPiece) and not names.is_kept(message.ref.name):
+        acknowledges_early = not self.world.mutant.keeps_first
+        if (
+            acknowledges_early
+            and isinstance(message, PutPiece)
+            and not names.is_kept(message.ref.name)
+        ):
             return self.repair.refuses(message.ref) or self._confirm(message)
-        answer = self._answers.get(type(message))
-        return None if answer is None else answer(message)
+        handler = self._answers.get(type(message))
+        return None if handler is None else handler(message)
 
     def _hold(self, order: BuildBlocks) -> VirtualProcess[Message]:
         """Respond to a build request once the build is over, or after ``order.hold_s``."""

@@ -137,9 +137,9 @@ class BlockRun:
             return
         world.end(node, disk_lost=disk_lost)
 
-    def _kill_relay(self, pieces_left: int, node: int) -> None:
-        if pieces_left:
-            self.world.on_relay = partial(self._kill_relay, pieces_left - 1)
+    def _kill_relay(self, chunks_left: int, node: int) -> None:
+        if chunks_left:
+            self.world.on_relay = partial(self._kill_relay, chunks_left - 1)
             return
         self.world.on_relay = None
         self._count("deaths while passing a part on")
@@ -185,8 +185,8 @@ class BlockRun:
             self._count("faults spared")
             return
         ref, data = disk.files[name]
-        at = choice % len(data)
-        damaged = data[:at] if kind == BlockKind.TEAR else _flipped(data, at)
+        offset = choice % len(data)
+        damaged = data[:offset] if kind == BlockKind.TEAR else _flipped(data, offset)
         disk.files[name] = StoredBlock(ref, damaged)
         world.tell(f"    n{node}: {name} is damaged")
         world.blocks.damaged(node, name)
@@ -207,44 +207,46 @@ class BlockRun:
             return None
         return process if process.ring.joined and not process.leaving else None
 
-    def _line(self, asker: Host, node: int, ref: BlockRef) -> Procedure[tuple[Member, ...]]:
-        place = identifier_of(ref.name)
-        if isinstance(asker, BlockProcess):
-            return asker.ring.lookup(place)
-        return lookup(place, self._entries(node))
+    def _line(self, requester: Host, node: int, ref: BlockRef) -> Procedure[tuple[Member, ...]]:
+        """Return a lookup of the block's owner and the owner's successors."""
+        position = identifier_of(ref.name)
+        if isinstance(requester, BlockProcess):
+            return requester.ring.lookup(position)
+        return lookup(position, self._entries(node))
 
     def _put(self, node: int, number: int, *, own: bool) -> None:
         world = self.world
-        asker = self._requester(node, own)
-        if asker is None:
+        requester = self._requester(node, own)
+        if requester is None:
             return
         ref, content = draw_block(self._plan.seed, number, own)
         world.blocks.history(ref, content)
         self._refs[number] = ref
 
-        def stored(answer: StoreResult | None, error: ClusterError | None) -> None:
-            self._count("puts refused" if answer is None else "puts acknowledged")
-            world.tell(f"put {ref.name}: {error or answer}")
-            if answer is not None:
-                world.blocks.acknowledged(ref.name, answer)
+        def on_stored(result: StoreResult | None, error: ClusterError | None) -> None:
+            self._count("puts refused" if result is None else "puts acknowledged")
+            world.tell(f"put {ref.name}: {error or result}")
+            if result is not None:
+                world.blocks.acknowledged(ref.name, result)
 
-        line = self._line(asker, node, ref)
+        line = self._line(requester, node, ref)
         if number >= FIRST_UPLOAD:
-            asker.run(self._script.store(line, ref, content), stored)
+            requester.run(self._script.store(line, ref, content), on_stored)
             return
-        user = BlockUser(content, asker if isinstance(asker, BlockProcess) else None)
-        asker.run(translated(store_on_ring(world, line, ref, asker.sender), user.grant), stored)
+        user = BlockUser(content, requester if isinstance(requester, BlockProcess) else None)
+        storing = store_on_ring(world, line, ref, requester.sender)
+        requester.run(translated(storing, user.grant), on_stored)
 
     def _read(self, node: int, number: int, *, own: bool, failed: list[str] | None = None) -> None:
         world = self.world
-        asker = self._requester(node, own)
+        requester = self._requester(node, own)
         ref = self._refs.get(number)
-        if asker is None or ref is None:
+        if requester is None or ref is None:
             return
-        line = self._line(asker, node, ref)
-        user = BlockUser(b"", asker if isinstance(asker, BlockProcess) else None)
+        line = self._line(requester, node, ref)
+        user = BlockUser(b"", requester if isinstance(requester, BlockProcess) else None)
 
-        def got(_: None, error: ClusterError | None) -> None:
+        def on_read(_: None, error: ClusterError | None) -> None:
             self._count("reads failed" if error else "reads done")
             world.tell(f"read {ref.name}: {error or user.data!r}")
             if error is None:
@@ -252,16 +254,17 @@ class BlockRun:
             elif failed is not None:
                 failed.append(str(error))
 
-        asker.run(translated(read_from_ring(world, line, ref, asker.sender), user.grant), got)
+        reading = read_from_ring(world, line, ref, requester.sender)
+        requester.run(translated(reading, user.grant), on_read)
 
     def _end_job(self, node: int, job_id: str, blocks: bool) -> None:
         self.world.blocks.job_ends(job_id, blocks)
 
-        def told(count: int | None, error: ClusterError | None) -> None:
+        def on_announced(count: int | None, error: ClusterError | None) -> None:
             self.world.tell(f"end of {job_id}: {count} told, {error}")
 
-        telling = _announce_end(self._entries(node), job_id, blocks)
-        Host(self.world).run(translated(telling, BlockUser().grant), told)
+        announcing = _announce_end(self._entries(node), job_id, blocks)
+        Host(self.world).run(translated(announcing, BlockUser().grant), on_announced)
 
     def _after_quiet(self) -> None:
         """After the last event, restart all persistent nodes and check the final state."""
@@ -300,9 +303,9 @@ class BlockRun:
         numbers = [process.number for process in world.nodes() if process.ring.joined]
         failed: list[str] = []
         readable = {history.ref for history in world.blocks.readable()}
-        for place, number in enumerate(n for n, ref in self._refs.items() if ref in readable):
-            node = numbers[place % len(numbers)]
-            own = place % 2 == 1
+        for index, number in enumerate(n for n, ref in self._refs.items() if ref in readable):
+            node = numbers[index % len(numbers)]
+            own = index % 2 == 1
             self._read(node, number, own=own, failed=failed)
         world.run_until(world.now_us + 5 * SECOND_US)
         world.blocks.require(not failed, f"after quiet: {'; '.join(failed)}")

@@ -75,14 +75,14 @@ class BlockWorld(DiskWorld):
         (``dht/blocks/service.py``)."""
         ref = BlockRef(name, len(data), digest_of(data))
         self.blocks.history(ref, data)
-        give_up_us = self.now_us + int(STORE_S_MAX * SECOND_US)
+        deadline_us = self.now_us + int(STORE_S_MAX * SECOND_US)
         while True:
             line = look_up(identifier_of(name))
             try:
                 procedure = store_on_ring(self, line, ref, None)
                 stored = yield from translated(procedure, BlockUser(data).grant)
             except Unreachable:
-                if self.now_us >= give_up_us:
+                if self.now_us >= deadline_us:
                     raise
                 yield Sleep(STORE_RETRY_S)
             else:

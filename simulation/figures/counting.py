@@ -31,13 +31,13 @@ def count_cost(procedure: Procedure[T], cost: Cost, asker: Address | None = None
     """Wrap a procedure so that it adds its requests to ``cost``, except those to ``asker``."""
 
     def counting(ask: Ask) -> Procedure[Message]:
-        elsewhere = ask.address != asker
+        is_remote = ask.address != asker
         try:
             reply = yield ask
         except ClusterError:
-            cost.timeouts += elsewhere
+            cost.timeouts += is_remote
             raise
-        cost.answers += elsewhere
+        cost.answers += is_remote
         return reply
 
     return translated(procedure, counting)

@@ -44,24 +44,24 @@ def lookups_after(
     ``rings``.
     """
     table = Table(("members", "list", "died", "lookups", "hops", "timeouts", "p99", "failed"))
-    for share in shares:
-        draws = RandomStream(seed, f"failures {share}")
-        answers = 0
+    for fraction in shares:
+        draws = RandomStream(seed, f"failures {fraction}")
+        hops = 0
         failed = 0
         timeouts = []
         for number in range(rings):
             ring = StaticRing(members, successors_max, number)
-            ring.kill(share, draws)
+            ring.kill(fraction, draws)
             for key in range(lookups // rings):
                 cost, right = ring.look_up(draws.one_of(ring.circle.members), key_of(key))
-                answers += cost.answers
+                hops += cost.answers
                 failed += not right
                 timeouts.append(cost.timeouts)
         timeouts.sort()
         done = len(timeouts)
         table.add(
-            *(members, successors_max, share, done),
-            *(answers / done, sum(timeouts) / done, timeouts[int(0.99 * done)], failed),
+            *(members, successors_max, fraction, done),
+            *(hops / done, sum(timeouts) / done, timeouts[int(0.99 * done)], failed),
         )
     return table
 

@@ -25,9 +25,9 @@ def load(
     """Tabulate percentiles of the keys per node, relative to the mean, for each placement rule."""
     table = Table(COLUMNS)
     for number in keys:
-        for places in virtual:
-            name = "hashing alone" if places == 1 else f"{places} virtual nodes"
-            _add(table, name, members, number, by_virtual_nodes(members, number, places, ring))
+        for positions in virtual:
+            name = "hashing alone" if positions == 1 else f"{positions} virtual nodes"
+            _add(table, name, members, number, by_virtual_nodes(members, number, positions, ring))
         for names in choices:
             name = f"least loaded of {names}"
             _add(table, name, members, number, by_choice(members, number, names, ring))

@@ -35,13 +35,13 @@ def size(
         )
         world = RingWorld(settings, [address_of(number) for number in range(members)])
         world.settle(members)
-        began_s = time.process_time()
+        start_s = time.process_time()
         world.run_until(seconds * SECOND_US)
-        took_s = time.process_time() - began_s
+        cpu_s = time.process_time() - start_s
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * RSS_UNIT
         events = world.trace.events
         table.add(
-            *(members, settings.view_max, seconds, events, events / took_s),
+            *(members, settings.view_max, seconds, events, events / cpu_s),
             *(peak / 1e9, peak / 1e3 / members),
         )
     return table

@@ -20,8 +20,8 @@ class Table:
 
     def column(self, name: str) -> list[float | int | str]:
         """Return the values in the named column."""
-        place = self.columns.index(name)
-        return [row[place] for row in self.rows]
+        index = self.columns.index(name)
+        return [row[index] for row in self.rows]
 
     def text(self) -> str:
         """Return the table as aligned text for a terminal."""

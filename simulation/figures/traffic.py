@@ -62,11 +62,11 @@ class Traffic:
     def look_up(self, target: Identifier) -> None:
         """Start a lookup on a random member, and add its outcome to the statistics."""
         lookups = self._lookups
-        asker = self._any()
+        requester = self._any()
         cost = Cost()
         lookups.begun += 1
 
-        def ended(owners: tuple[Member, ...] | None, error: ClusterError | None) -> None:
+        def on_done(owners: tuple[Member, ...] | None, error: ClusterError | None) -> None:
             lookups.answers += cost.answers
             lookups.timeouts += cost.timeouts
             if owners is None:
@@ -78,7 +78,7 @@ class Traffic:
             else:
                 lookups.stale += 1
 
-        asker.run(count_cost(asker.ring.lookup(target), cost), ended)
+        requester.run(count_cost(requester.ring.lookup(target), cost), on_done)
 
     def join(self) -> None:
         """Start a new node, which joins with up to three random members as its seeds."""

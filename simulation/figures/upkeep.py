@@ -108,7 +108,7 @@ def _row(
     world.run_until(WARM_UP_S * SECOND_US)
     world.meter = meter = MessageMeter()
     world.run_until(end_us)
-    share = 1 / seconds / members
+    scale = 1 / seconds / members
     fingers = sum(len(process.ring.fingers.members()) for process in world.processes())
     lists = meter.bytes["Neighbours"]
     routes = meter.bytes["Route"]
@@ -117,10 +117,10 @@ def _row(
         successors_max,
         session_s,
         seconds,
-        meter.messages.total() * share,
-        meter.bytes.total() * share,
+        meter.messages.total() * scale,
+        meter.bytes.total() * scale,
         fingers / members,
-        lists * share,
-        routes * share,
-        (meter.bytes.total() - lists - routes) * share,
+        lists * scale,
+        routes * scale,
+        (meter.bytes.total() - lists - routes) * scale,
     )

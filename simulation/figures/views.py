@@ -28,16 +28,16 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
         ring = StaticRing(members, 16, view_max=view_max)
         draws = RandomStream(seed, f"views {members}")
         path = 0
-        at_once = 0
+        one_hop = 0
         wrong = 0
         for key in range(lookups):
             cost, right = ring.look_up(draws.one_of(ring.circle.members), key_of(key))
             path += cost.path
-            at_once += cost.path == 0
+            one_hop += cost.path == 0
             wrong += not right
         sample = next(iter(ring.rings.values()))
         table.add(
-            *(members, view_max, lookups, path / lookups, at_once / lookups, wrong),
+            *(members, view_max, lookups, path / lookups, one_hop / lookups, wrong),
             *(deep_size_bytes(sample) / 1000, len(sample.fingers.members())),
         )
     return table
@@ -46,10 +46,10 @@ def views(sizes: Iterable[int], view_max: int, lookups: int, seed: int) -> Table
 def deep_size_bytes(ring: RingMember) -> int:
     """Return the total size of all objects that are reachable from the member, except code."""
     seen: dict[int, object] = {}
-    reached: list[object] = [ring]
-    while reached:
-        thing = reached.pop()
-        if id(thing) not in seen and not isinstance(thing, CODE):
-            seen[id(thing)] = thing
-            reached += gc.get_referents(thing)
-    return sum(sys.getsizeof(thing) for thing in seen.values())
+    pending: list[object] = [ring]
+    while pending:
+        obj = pending.pop()
+        if id(obj) not in seen and not isinstance(obj, CODE):
+            seen[id(obj)] = obj
+            pending += gc.get_referents(obj)
+    return sum(sys.getsizeof(obj) for obj in seen.values())

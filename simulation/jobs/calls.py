@@ -34,7 +34,7 @@ class CallingPool(SimulatedPool):
     ) -> VirtualProcess[Outcome]:
         if assignment.calls is None:
             return (yield from super()._compute(assignment, order, run))
-        pieces = SimulatedPieces(self._cluster.work, assignment, order, run, self._node.number)
+        outputs = SimulatedPieces(self._cluster.work, assignment, order, run, self._node.number)
         yield from make_calls(
             run,
             assignment.calls,
@@ -42,9 +42,9 @@ class CallingPool(SimulatedPool):
             self._cluster.world.now_s,
             lambda: self._running.get(run.attempt) is run,
             self._last_calls_s,
-            pieces.hand_over,
+            outputs.hand_over,
         )
-        return pieces.last_outcome()
+        return outputs.last_outcome()
 
 
 def make_calls(
@@ -71,24 +71,24 @@ def make_calls(
     first_s = now_s() + latest[0].delay_s
     last_s = last_calls_s.pop() if last_calls_s else None
     while is_wanted():
-        allowance, arrived_s = latest = link.take() or latest
+        quota, received_s = latest = link.take() or latest
         in_flight = sum(ended_s > now_s() for _, ended_s in run.calls)
-        left = len(run.records) - len(run.calls)
-        if not (left or in_flight):
+        remaining = len(run.records) - len(run.calls)
+        if not (remaining or in_flight):
             last_calls_s.append(last_s)
             return
-        while left and in_flight < allowance.calls and allowance.rate_per_s:
-            if allowance.total is not None and len(run.calls) >= allowance.total:
+        while remaining and in_flight < quota.calls and quota.rate_per_s:
+            if quota.total is not None and len(run.calls) >= quota.total:
                 break
-            due_s = first_s if last_s is None else last_s + 1 / allowance.rate_per_s
-            if not due_s <= now_s() <= arrived_s + allowance.lease_s:
+            due_s = first_s if last_s is None else last_s + 1 / quota.rate_per_s
+            if not due_s <= now_s() <= received_s + quota.lease_s:
                 break
             last_s = max(due_s, now_s() - STEP_S)
             run.calls.append((now_s(), now_s() + draws.within(*CALL_MS) / 1000))
-            left = left - 1
-            in_flight = in_flight + 1
-        waiting = max(0, min(left, allowance.calls - in_flight))
-        counts = in_flight + waiting, in_flight, waiting, in_flight + left, len(run.calls)
-        link.note(CallStatus(allowance, *counts))
+            remaining -= 1
+            in_flight += 1
+        waiting = max(0, min(remaining, quota.calls - in_flight))
+        counts = in_flight + waiting, in_flight, waiting, in_flight + remaining, len(run.calls)
+        link.note(CallStatus(quota, *counts))
         on_answers(len([*takewhile(lambda call: call[1] <= now_s(), run.calls)]))
         yield Sleep(STEP_S)

@@ -88,12 +88,14 @@ def _check_tasks(scheduler: JobScheduler) -> None:
         name = f"{task.phase} task {task.index}"
         running = in_flight.get(task, [])
         assert tuple(running) == task.attempts, f"{name} has other attempts than are in flight"
-        on = [attempt.node for attempt in running]
-        assert len(set(on)) == len(on) <= 2, f"{name} has more than a backup, or on its own node"
-        goes_on = bool(running) or task in waiting
-        is_given_up = is_given_up or (is_failing and not goes_on and task.winner is None)
+        nodes = [attempt.node for attempt in running]
+        assert len(set(nodes)) == len(nodes) <= 2, (
+            f"{name} has more than a backup, or on its own node"
+        )
+        is_active = bool(running) or task in waiting
+        is_given_up = is_given_up or (is_failing and not is_active and task.winner is None)
         if is_given_up:
-            assert scheduler.ending or not goes_on, f"{name} goes on after an earlier failure"
+            assert scheduler.ending or not is_active, f"{name} goes on after an earlier failure"
             continue
         if task.state is TaskState.RUNNING:
             assert scheduler.ending or running, f"{name} runs without an attempt"
@@ -118,9 +120,9 @@ def _check_tasks(scheduler: JobScheduler) -> None:
     reduces = [task for task in ledger.finals if isinstance(task, ReduceTask)]
     if reduces:
         reduces.sort(key=lambda task: task.last)
-        cuts = [0, *(task.last for task in reduces)]
-        assert [task.first for task in reduces] == cuts[:-1], "partitions are left out"
-        assert cuts[-1] == ledger.partitions, "the last partitions are left out"
+        bounds = [0, *(task.last for task in reduces)]
+        assert [task.first for task in reduces] == bounds[:-1], "partitions are left out"
+        assert bounds[-1] == ledger.partitions, "the last partitions are left out"
 
 
 def _check_parts(maps: list[MapTask]) -> None:
@@ -220,15 +222,17 @@ class ListedParts:
         overlaps."""
         ready = {part.span.place: part for part in stream.ready if part.span is not None}
         assert len(ready) == len(stream.ready), "a part is listed twice, or without its place"
-        for place, part in ready.items():
-            assert self.parts.setdefault(place, part) == part, f"the part at {place} has changed"
-            self._epochs[place] = min(epoch, self._epochs.get(place, epoch))
-        for place, earliest in self._epochs.items():
-            assert place in ready or earliest >= epoch, f"the part at {place} is gone"
-        for place, later in pairwise(sorted(self.parts)):
-            span = self.parts[place].span
+        for position, part in ready.items():
+            assert self.parts.setdefault(position, part) == part, (
+                f"the part at {position} has changed"
+            )
+            self._epochs[position] = min(epoch, self._epochs.get(position, epoch))
+        for position, earliest in self._epochs.items():
+            assert position in ready or earliest >= epoch, f"the part at {position} is gone"
+        for position, later in pairwise(sorted(self.parts)):
+            span = self.parts[position].span
             assert span is not None
-            assert span.next_place <= later, f"the part at {place} overlaps the next one"
+            assert span.next_place <= later, f"the part at {position} overlaps the next one"
 
 
 class WrittenLedger:
@@ -259,7 +263,7 @@ class WrittenLedger:
                 "the ledger has an output for other partitions than those of its task"
             )
             self.cuts = batch.cuts
-        for earlier, later in pairwise(self.maps[place] for place in sorted(self.maps)):
+        for earlier, later in pairwise(self.maps[key] for key in sorted(self.maps)):
             apart = earlier.task != later.task or (
                 earlier.last is not None and earlier.last <= later.first
             )
@@ -316,10 +320,10 @@ class SchedulerCheck:
                     assert self._batch is None or self._batch.number in self.ledger.numbers, (
                         "a batch is under way, and another comes"
                     )
-                    count = {
+                    committed = {
                         task.index for task in self._scheduler.ledger.map_tasks() if task.winner
                     }
-                    assert count.issuperset(effect.map_tasks), "a lost output is written"
+                    assert committed.issuperset(effect.map_tasks), "a lost output is written"
                     self._batch = effect
                 case Finish(ending):
                     assert not self._over, "the job ended twice"
@@ -340,23 +344,24 @@ class SchedulerCheck:
         plain = tuple(replace(part, span=None) for part in parts)
         assert plain == _parts_of_tasks(self._scheduler), "the parts are not those of all tasks"
         if self._scheduler.stream is not None:
-            for place, part in self.listed.parts.items():
-                assert part in parts, f"the part at {place} is not in the result"
+            for position, part in self.listed.parts.items():
+                assert part in parts, f"the part at {position} is not in the result"
 
     def _check_start(self, start: Start) -> None:
         id_ = start.attempt
         assert not self._over, f"{id_} is started after the end"
         assert id_.stage == self._scheduler.ledger.stage.number, f"{id_} is of another stage"
-        place = id_.phase, id_.task, id_.first
-        expected = self._started.get(place, 0)
-        if place not in self._started and self._scheduler.ledger.stage.can_have_pieces:
-            expected = id_.number  # the task after a piece goes on with the numbers
+        task_key = id_.phase, id_.task, id_.first
+        expected = self._started.get(task_key, 0)
+        if task_key not in self._started and self._scheduler.ledger.stage.can_have_pieces:
+            # The task that follows a partial output continues its predecessor's attempt numbers.
+            expected = id_.number
         assert id_.number == expected, f"{id_} is not the next, which is {expected + 1}"
-        self._started[place] = id_.number + 1
+        self._started[task_key] = id_.number + 1
         node = self._scheduler.nodes.get(start.node)
         assert node is not None, f"{id_} is started on {start.node}, which is not known"
-        room = node.slots + self._scheduler.nodes.queued_max(node)
-        assert len(node.attempts) <= room, f"{start.node} has too much to do"
+        capacity = node.slots + self._scheduler.nodes.queued_max(node)
+        assert len(node.attempts) <= capacity, f"{start.node} has too much to do"
         attempt = self._scheduler.attempts.get(id_)
         if attempt is not None and attempt.task.readers_only:
             assert node.reader, f"{start.node} has said that it can't read the input"

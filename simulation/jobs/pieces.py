@@ -47,8 +47,8 @@ class SimulatedPieces:
         if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
             return
         assert isinstance(self._work, StagedUserWork)
-        if isinstance(piece := self._compute(replace(self._mapping, last=end), end), MapOutput):
-            description = self._work.write_file(msgspec.msgpack.encode(piece))
+        if isinstance(output := self._compute(replace(self._mapping, last=end), end), MapOutput):
+            description = self._work.write_file(msgspec.msgpack.encode(output))
             self._assignment.made_entry(f"{PIECE_FILE}-{self._mapping.first}", description)
             self._mapping = replace(self._mapping, first=end)
             self._pieces_left -= 1

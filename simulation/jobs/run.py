@@ -110,8 +110,8 @@ class CheckedRun(JobRun):
     def _check_cancellation(self) -> str | None:
         cancelled_s = self.cancelled_s
         acts = self.scheduled
-        asked = {act.nodes[0] for act in acts if act.kind == "cancel"}
-        if cancelled_s is None or not any(self.nodes[number].up for number in asked):
+        cancel_nodes = {act.nodes[0] for act in acts if act.kind == "cancel"}
+        if cancelled_s is None or not any(self.nodes[number].up for number in cancel_nodes):
             return None
         ends_us = [act.at_us + act.duration_us for act in acts if act.kind != "cancel"]
         recovered_s = max(ends_us) / SECOND_US + RECOVERY_S if ends_us else 0.0

@@ -34,8 +34,8 @@ class StagedUserWork(UserWork):
         work = order.work
         side_inputs = tuple(map(self._fetch_side_input, order.side_inputs))
         local = super()._local(order)._replace(side_inputs=side_inputs)
-        if isinstance(work, MapWork) and (pieces := get_split_pieces(work.split)):
-            data = (piece if isinstance(piece, bytes) else self._read(piece) for piece in pieces)
+        if isinstance(work, MapWork) and (chunks := get_split_pieces(work.split)):
+            data = (chunk if isinstance(chunk, bytes) else self._read(chunk) for chunk in chunks)
             return local._replace(split=self.write_file(b"".join(data)))
         if isinstance(work, MapWork | WholeWork) and (block := get_split_block(work.split)):
             return local._replace(split=self.write_file(self._read(block)))

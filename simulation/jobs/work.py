@@ -98,18 +98,18 @@ class SyntheticWork:
             counts = Counts(len(records), 10 * len(records), wall_s=0.05 * len(records))
             return MapOutput(name, sizes, counts, stored_sizes=_compress(sizes))
         assert isinstance(work, ReduceWork | WholeWork)
-        pieces = [[0, 0, RECORDS, partition] for partition in range(work.partitions)]
+        segments = [[0, 0, RECORDS, partition] for partition in range(work.partitions)]
         if isinstance(work, ReduceWork):
             if useless := self._useless_to(work):
                 return Failed(Failure("ClusterError", "useless"), True, useless)
             self._check_places(work)
-            pieces = [
+            segments = [
                 [_split_of(source.name), records.start, records.stop, partition]
                 for source in work.sources
                 for records in (self._records[source.name],)
                 for partition in range(work.first_partition, work.last_partition)
             ]
-        return ReduceOutput(OutputPart(1, json.dumps(pieces).encode(), None), Counts(1, 1))
+        return ReduceOutput(OutputPart(1, json.dumps(segments).encode(), None), Counts(1, 1))
 
     def _check_places(self, work: ReduceWork) -> None:
         for source in work.sources:
@@ -125,13 +125,13 @@ class SyntheticWork:
     def wrong(self, ending: JobEnd) -> str | None:
         """Describe the first error in the job's result, or return None if it is correct."""
         contents = [json.loads(part.inline) for part in ending.parts]
-        if any(pieces != sorted(pieces) for pieces in contents):
+        if any(part != sorted(part) for part in contents):
             return "pieces are not in the order of the input"
-        partitions = [{partition for *_, partition in pieces} for pieces in contents if pieces]
+        partitions = [{partition for *_, partition in part} for part in contents if part]
         if any(max(before) >= min(after) for before, after in pairwise(partitions)):
             return "partitions are not in order"
         mapped: dict[tuple[int, int], list[int]] = {}
-        for split, first, last, partition in (piece for part in contents for piece in part):
+        for split, first, last, partition in (segment for part in contents for segment in part):
             mapped.setdefault((split, partition), []).extend(range(first, last))
         for split in range(self._splits):
             for partition, size in enumerate(partition_sizes(split, self._partitions, range(1))):
