@@ -1,4 +1,4 @@
-"""Inject the faults that any simulated world can have: pauses, storms and cut connections."""
+"""Faults that can be injected into any simulated world: pauses, network storms and partitions."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ STORM_DOUBLE = 0.2
 
 
 class StormyNetwork(Network):
-    """A network with storms and splits, and connections that are cut in one direction. Clients have
-    number -1 and are never cut off."""
+    """A simulated network that supports storms, partitions and one-way link failures.
+
+    During a *storm*, messages are dropped, duplicated and delayed. Clients have the number -1, and
+    are never cut off.
+    """
 
     def __init__(self, draws: RandomStream) -> None:
         super().__init__(draws)
@@ -62,21 +65,25 @@ class StormyNetwork(Network):
 
 
 def inject_fault(world: World, act: PlanEvent) -> bool:
-    """Carry out an act that any world knows; return False for other kinds."""
+    """Inject a pause or a network fault. Return False if the event is of any other kind."""
     network = world.network
     assert isinstance(network, StormyNetwork)
     match act.kind:
-        case "pause":  # (node,) is paused for the duration
+        case "pause":
+            # The node in ``act.nodes`` is paused for the duration.
             if (host := world.host(act.nodes[0])) is not None:
                 host.pause(act.duration_us)
-        case "deafen":  # (from, to): no message arrives this way for the duration
+        case "deafen":
+            # ``act.nodes`` is (sender, receiver). Messages in this direction are dropped.
             network.deafen(*act.nodes)
             world.at(act.duration_us, None, network.undeafen, *act.nodes)
-        case "split":  # these nodes and the others are cut off from each other for the duration
+        case "split":
+            # The network is partitioned between ``act.nodes`` and all other nodes.
             part = frozenset(act.nodes)
             network.split(part)
             world.at(act.duration_us, None, network.unsplit, part)
-        case "storm":  # messages are lost, doubled and slow for the duration
+        case "storm":
+            # Messages are randomly dropped, duplicated and delayed.
             network.storm()
             world.at(act.duration_us, None, network.calm)
         case _:

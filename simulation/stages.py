@@ -1,13 +1,13 @@
-"""Simulate a pipeline on whole nodes that lose their disks, between and during its stages.
+"""Simulates a pipeline on complete nodes that lose their disks, during and between its stages.
 
-The data between the stages is in intermediate blocks of the simulated ring, and tasks read it from
-there. The nodes that are lost are those that hold one of these blocks. Besides the rules of
-``together.py``, the judge checks:
+The data between stages is stored as intermediate blocks in the simulated ring, from which tasks
+read it. The nodes that are killed are chosen among the holders of one such block. In addition to
+the rules of ``together.py``, the judge checks:
 
-    P1  every item arrives in the result, once and in order
-    P2  no attempt of a stage begins after an attempt of a later stage has begun
+    P1  Every item appears in the result exactly once, and in order.
+    P2  No attempt of a stage starts after an attempt of a later stage has started.
 
-``python -m simulation.stages --help`` runs seeds.
+See ``python -m simulation.stages --help`` for how to run seeds.
 """
 
 from __future__ import annotations
@@ -73,19 +73,20 @@ STAGES = (
 SPLITS = 6
 
 REPAIR_S = 30
-"""From one loss to the next: time to notice it, and to restore blocks and records."""
+"""Time between node losses, which suffices to detect a loss and repair blocks and records."""
 
 
 @dataclasses.dataclass(frozen=True)
 class LossPlan(BlockPlan):
-    """A run in which nodes are lost for good.
+    """The plan of a pipeline run in which nodes are lost permanently.
 
     Attributes:
-        stage: the victims hold a part of this stage's output.
-        moment: of the first loss: "during" that stage, "between" it and the next one, or in the
-            "next" one.
-        losses: how many nodes are lost at the same instant, for each of these instants.
-        saves: whether reduce tasks write finished files. The victims then hold one of these.
+        stage: the stage whose output is targeted. The victims hold one part of that output.
+        moment: when the first loss occurs: "during" that stage, "between" it and the next stage, or
+            in the "next" stage.
+        losses: the number of nodes that are lost simultaneously, for each wave of losses.
+        saves: whether reduce tasks write final output files. The victims then hold one of those
+            files.
     """
 
     stage: int = 1
@@ -95,13 +96,13 @@ class LossPlan(BlockPlan):
 
 
 SHAPES = ((5, (2,)), (7, (2,)), (6, (1, 1, 1)), (7, (2, 2)), (4, (1, 1)), (3, (1,)))
-"""Nodes, and as many losses as they must survive."""
+"""Pairs of a cluster size and the waves of node losses that such a cluster must survive."""
 
 MOMENTS = ("between", "during", "next")
 
 
 def draw_plan(seed: int) -> LossPlan:
-    """Return a run. Consecutive seeds go through all shapes and moments."""
+    """Generate a plan. Consecutive seeds cycle through all of ``SHAPES`` and ``MOMENTS``."""
     nodes, losses = SHAPES[seed % len(SHAPES)]
     moment = MOMENTS[(seed + seed // len(SHAPES)) % len(MOMENTS)]
     stage = RandomStream(seed, "stages").within(1, len(STAGES) - 1)
@@ -112,10 +113,11 @@ def draw_plan(seed: int) -> LossPlan:
 
 
 class StagedWork(SimulatedFetcher):
-    """Passes numbers through the stages, in parts that are too large for a job's record.
+    """Synthetic work that passes numbers through the stages, in parts too large to be stored
+    inline.
 
     Attributes:
-        is_held: whether tasks wait before they read a block.
+        is_held: whether tasks must wait before they read a block.
     """
 
     def __init__(self, *, saves: bool = False) -> None:
@@ -175,7 +177,7 @@ def _part(numbers: list[int]) -> OutputPart:
 
 
 class LossRun(WholeRun):
-    """One running plan."""
+    """One execution of a :class:`LossPlan`."""
 
     def __init__(self, plan: LossPlan, readable: bool) -> None:
         self._staged = StagedWork(saves=plan.saves)
@@ -186,7 +188,8 @@ class LossRun(WholeRun):
         self.world.begin(Host(self.world), self._lose_nodes())
 
     def _lose_nodes(self) -> VirtualProcess[None]:
-        """Lose holders of one block again and again, while no task reads it."""
+        """Kill holders of one block in successive waves, while tasks are prevented from reading
+        it."""
         plan = self._losses
         world = self.world
         while (name := self._find_target()) is None:
@@ -201,7 +204,8 @@ class LossRun(WholeRun):
         self._staged.is_held = False
 
     def _find_target(self) -> str | None:
-        """Return the last stored part of the plan's stage, if the moment has come."""
+        """Return the name of the block to target, or None if the planned moment has not come
+        yet."""
         plan = self._losses
         histories = self.world.blocks.histories
         stored = [name for name, history in histories.items() if history.acknowledged]
@@ -209,7 +213,8 @@ class LossRun(WholeRun):
             return None
         job_id = self._cluster.spec.job_id
         (prefix,) = names.stage_prefixes(job_id, (), [plan.stage])
-        if plan.saves:  # as soon as a file has its first copy
+        if plan.saves:
+            # Target a saved file as soon as its first copy exists.
             return next((n for n, one in histories.items() if "/saved." in n and one.sound), None)
         has_come = {
             "during": True,
@@ -232,7 +237,7 @@ def run_plan(plan: LossPlan, *, readable: bool = False) -> Verdict:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     description = "Run a pipeline on whole nodes that are lost. One seed decides everything."
     flags = command.parser(COMMAND, description).parse_args(arguments)
     return command.run_command(flags, _case)

@@ -1,15 +1,16 @@
-"""Simulate whole nodes: a job on a real ring, with records and blocks, under faults.
+"""Simulates complete nodes under faults: a job runs on a real ring, with records and blocks.
 
-The other simulators run a part of a node and make up the rest. Here each node is a member of a
-ring, repairs its blocks and records, and runs jobs. A node that ended can return as a new member,
-with or without its disk. A client submits the job as a real one does. The judges check:
+The other simulators run one part of a node and fake the rest. Here, each node is a ring member,
+repairs its blocks and records, and runs jobs. A node that has exited can rejoin as a new member,
+with or without its disk. A simulated client submits the job in the same way as a real one. The
+judges check:
 
-    the ring     it is ideal in the end
-    blocks       D1 to D5 (``blocks/judge.py``); in the end each block is on its replica group
-    the job      J1, J2, J3 and J5 (``map_reduce/testing/virtual_cluster/node.py``), and
-                 J8: when the client has released it, no node has anything of it
+    the ring     It is eventually ideal.
+    blocks       D1 to D5 (``blocks/judge.py``). Each block ends up on its replica group.
+    the job      J1 (``jobs/run.py``); J2, J3, J5 (``map_reduce/testing/virtual_cluster/run.py``);
+                 and J8: after the client releases the job, no node retains any of its data.
 
-``python -m simulation.together --help`` runs seeds.
+See ``python -m simulation.together --help`` for how to run seeds.
 """
 
 from __future__ import annotations
@@ -78,10 +79,10 @@ REPLICAS = 5
 SLOTS = 1
 GONE_AFTER_S = 10.0
 RELEASE_S_MAX = 10
-"""After this time no node has anything of a released job."""
+"""Maximum time until all nodes have deleted a released job's data."""
 
 JOB_S_MAX = 120
-"""The job must end so soon after the last fault."""
+"""Maximum time from the last fault until the job has finished."""
 
 WEIGHTED_FAULTS: tuple[str, ...] = (
     *[RingActKind.CRASH] * 3,
@@ -94,7 +95,7 @@ WEIGHTED_FAULTS: tuple[str, ...] = (
 
 
 def draw_plan(seed: int) -> BlockPlan:
-    """Draw some faults of a settled ring, with time to recover from each."""
+    """Generate a plan with up to three faults in a stable ring, and time to recover from each."""
     draws = RandomStream(seed, "together")
     nodes = draws.within(5, 7)
     persistent = frozenset(node for node in range(nodes) if draws.chance(0.5))
@@ -119,7 +120,7 @@ def draw_plan(seed: int) -> BlockPlan:
 
 
 class WholeNode(BlockProcess):
-    """One incarnation of a node."""
+    """One incarnation of a simulated node with all components: ring, blocks, records and jobs."""
 
     world: WholeWorld
 
@@ -172,7 +173,8 @@ class WholeNode(BlockProcess):
         return None if effects is None else self._answer(effects)
 
     def remains_of_job(self, job_id: str) -> list[str]:
-        """Return the names of all that this node has of a job."""
+        """Return the names of the job's blocks, records and other state that this node still
+        has."""
         remains = [name for name in self.disk.files if names.job_of(name) == job_id]
         records = self._acceptor.all_entries()
         remains += [
@@ -220,7 +222,8 @@ class WholeNode(BlockProcess):
         return self.world.store_block(name, data, self.ring.lookup)
 
     def block_changed(self, name: str) -> None:
-        if hasattr(self, "jobs"):  # else it was there before
+        # Blocks that are reported before the job service exists were already on the disk.
+        if hasattr(self, "jobs"):
             self.jobs.masters.watcher.changed(name)
 
     def _submit(self, job_id: str, spec: BlockRef) -> None:
@@ -235,7 +238,7 @@ class WholeNode(BlockProcess):
 
 
 class WholeWorld(BlockWorld):
-    """The world of one run."""
+    """The complete state of one simulation whose nodes are :class:`WholeNode` instances."""
 
     def __init__(self, plan: BlockPlan, cluster: SimulatedCluster, *, readable: bool) -> None:
         super().__init__(plan, UNMUTATED, readable=readable)
@@ -254,7 +257,7 @@ class WholeWorld(BlockWorld):
 
 
 class WholeRun(BlockRun):
-    """One running plan."""
+    """One execution of a plan that runs a job on complete nodes."""
 
     def __init__(self, plan: BlockPlan, readable: bool, work: SimulatedWork | None = None) -> None:
         draws = RandomStream(plan.seed, "one job")
@@ -304,6 +307,7 @@ class WholeRun(BlockRun):
         found = [replies[member].replica for member in line if member in replies]
         if not found:
             raise Unreachable("nobody keeps records")
+        # Round the number of members down to an odd number.
         return tuple(found[: len(found) - 1 + len(found) % 2])
 
     def _submit_to_master(self, job_id: str, ref: BlockRef) -> VirtualProcess[None]:
@@ -334,7 +338,7 @@ class WholeRun(BlockRun):
             self._release(node)
 
     def _release(self, node: WholeNode) -> None:
-        """Let the client release the job, and check that nothing is left of it."""
+        """Release the job as its client would, and check that no node retains any of its data."""
         world = self.world
         job_id = self._cluster.spec.job_id
         node.handle(ReleaseJob(job_id), None)
@@ -347,7 +351,8 @@ class WholeRun(BlockRun):
         self.world.blocks.require(condition, text)
 
     def _is_over(self) -> bool:
-        """Return whether all nodes that know the job know that it has ended."""
+        """Return whether a check has failed, or all nodes that know the job know it has
+        finished."""
         spec = self._cluster.spec
         nodes = self.world.whole_nodes()
         return bool(self._cluster.problems) or (
@@ -357,7 +362,7 @@ class WholeRun(BlockRun):
         )
 
     def _ending(self, node: WholeNode) -> VirtualProcess[JobEnd | None]:
-        """Read the end of the job in its record, with all blocks that it names."""
+        """Read the job's outcome from its record, and inline all blocks that it refers to."""
         assert self._cluster.birth is not None
         record = self._cluster.birth.record()
         state = yield from node.driver.settle(node.driver.proposer.read(record), 20.0)
@@ -383,7 +388,7 @@ def run_plan(plan: BlockPlan, *, readable: bool = False) -> Verdict:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     description = (
         "Run jobs on whole nodes in virtual time under faults. One seed decides everything."
     )

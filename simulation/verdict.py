@@ -10,7 +10,7 @@ from map_reduce.testing.virtual_cluster.world import World
 
 @dataclass
 class Verdict:
-    """The result of a run. ``work`` counts operations and events."""
+    """The outcome of a simulated run. ``work`` counts operations and events by kind."""
 
     violation: str | None = None
     digest: str = ""
@@ -20,11 +20,11 @@ class Verdict:
     lines: list[str] = field(default_factory=list)
 
     def close(self, world: World) -> None:
-        """Take the trace of a world whose run has ended."""
+        """Copy the trace's digest, event count and lines from a world whose run has finished."""
         self.digest = world.trace.digest()
         self.events = world.trace.events
         self.lines = world.trace.lines or []
 
 
 class Violation(Exception):
-    """A condition that must always hold is false; the text says which."""
+    """Raised when a simulation violates an invariant. The message describes the violation."""

@@ -1,4 +1,4 @@
-"""The command line of the simulator of loops."""
+"""``python -m simulation.loops``: simulate loops under faults, with one run per seed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COMMAND = "python -m simulation.loops"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     description = "Run a loop on nodes that come and go. One seed decides everything."
     flags = command.parser(COMMAND, description).parse_args(arguments)
     return command.run_command(flags, _case)

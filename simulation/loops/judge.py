@@ -1,18 +1,18 @@
-"""Judges one loop by what its script and its workers do, not by what its scheduler believes.
+"""Checks a loop by observing its script and workers, without trusting its scheduler's state.
 
-    L1  no item has two outcomes, and each result is that of its item
-    L2  if the loop is done, each item has its outcome, and exactly the bad ones are left out
-    L3  an error names the first bad item, and all items before that have their results
-    L4  the loop ends
-    L5  the calls in flight, the rates that lanes obey, and all calls stay within the limits
-    L6  a loop fails for ``calls_max`` only if that many calls were made, or a worker was lost
-    L7  no item starts behind too many bytes of waiting results, and lanes queue few large items
-    L8  no node holds anything for a loop 30 s after its end, or after its script has gone
-    L9  a result that is ready reaches the script at once
-    L10 an error waits for no later item
-    L11 a lane without items keeps no other job waiting
+    L1  No item has two outcomes, and each result belongs to its item.
+    L2  If the loop completes, every item has an outcome, and exactly the bad items are skipped.
+    L3  An error names the first bad item, and all earlier items have their results.
+    L4  The loop terminates.
+    L5  The calls in flight, the call streams' rates and the total calls stay within the limits.
+    L6  A loop fails on ``calls_max`` only if that many calls were made, or a worker was lost.
+    L7  No item starts while too many bytes of results wait; call streams queue few large items.
+    L8  No node holds resources for a loop 30 s after it has finished or its script has gone.
+    L9  A result that is ready is delivered to the script immediately.
+    L10 An error never waits for a later item.
+    L11 An idle call stream does not keep another job waiting.
 
-L9 to L11 hold while the script runs and no node is failing.
+L9 to L11 apply only while the script is running and no node is failing.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ from simulation.loops.workers import LoopWorker, SimulatedLane
 from simulation.loops.world import LoopWorld
 
 UNTAKEN_BYTES_MAX = 10_000
-"""The bound for the waiting results of a simulated loop."""
+"""Maximum total size of the results that can wait for a simulated loop's script."""
 
 LARGE_ITEM_BYTES = 16 << 20
 
 HELD_S_MAX = 30.0
 
 RESULT_S_MAX, ERROR_S_MAX, IDLE_LANE_S_MAX = 0.2, 3.0, 0.5
-"""What L9, L10 and L11 allow besides the delays of messages."""
+"""Delays that rules L9, L10 and L11 tolerate, in addition to network latency."""
 
 
 class LoopJudge:
-    """Keeps the facts about one loop, and raises ``Violation``.
+    """Tracks the events of one loop, and raises ``Violation`` if rules L1 to L11 are broken.
 
     Attributes:
-        is_over: whether its script has ended it, or was killed.
+        is_over: whether the script has closed the loop or was killed.
     """
 
     def __init__(self, world: LoopWorld, job_id: str, plan: ItemsPlan) -> None:
@@ -58,16 +58,22 @@ class LoopJudge:
         self._world = world
         self._now_s = world.time.now_s
         self._delay_s = world.plan.delay_us_max / SECOND_US
-        self._is_left_out: dict[int, bool] = {}  # of the items that have an outcome
-        self._untaken: dict[int, int] = {}  # the bytes of outcomes, by their first items
+        # For each item that has an outcome, whether the item was skipped.
+        self._is_left_out: dict[int, bool] = {}
+        # The size of each group of outcomes that the script has not consumed, by its first item.
+        self._untaken: dict[int, int] = {}
         self._ordered: set[int] = set()
-        self._ready_s: dict[int, float] = {}  # of outcomes under way, by their first items
+        # The time at which each undelivered group of outcomes became ready, by its first item.
+        self._ready_s: dict[int, float] = {}
         self._calls = 0
-        self._back_s = 0.0  # when its script has last come back
+        # The time at which the script resumes after its latest pause.
+        self._back_s = 0.0
         self._first_bad = -1 if plan.skips else min(plan.bad, default=-1)
-        self._failed_s = self._error_waits_s = -math.inf  # its latest failure, and since when
+        # When the first bad item last failed, and since when its error has been due for delivery.
+        self._failed_s = self._error_waits_s = -math.inf
         self._has_verdict = False
-        self._contested_s: dict[SimulatedLane, float] = {}  # since when another job waits
+        # For each call stream, the time since which another job has been waiting on its node.
+        self._contested_s: dict[SimulatedLane, float] = {}
 
     def _require(self, holds: object, violation: str) -> None:
         self._world.require(holds, f"{violation} ({self.job_id}, at {self._now_s():.1f} s)")
@@ -87,7 +93,7 @@ class LoopJudge:
             self._failed_s = self._error_waits_s = self._now_s()
 
     def note_verdict(self) -> None:
-        """Note that the loop's error is there for its reader."""
+        """Record that the loop's error is available to the script."""
         self._has_verdict = True
 
     def note_taken(self, first: int) -> None:
@@ -108,9 +114,14 @@ class LoopJudge:
             self._require(not held, f"L8: node {number} still has {held}")
 
     def check_order(self, order: LoopOrder) -> None:
-        """An item that was ordered before may be started again, since its bytes were allowed."""
+        """Check that an order starts no new item while too many bytes of results are waiting (L7).
+
+        An item that was started before can always be restarted, because it has already passed this
+        check.
+        """
         if isinstance(order, StopAttempt) and not order.if_waiting:
-            self._ready_s.clear()  # a result that crosses this order is rightly dropped
+            # A result that is in transit when its attempt is stopped is legitimately dropped.
+            self._ready_s.clear()
         if (items := list_items(order)) and items[-1] not in self._ordered:
             size_bytes = sum(self._untaken.values())
             is_allowed = size_bytes < UNTAKEN_BYTES_MAX or items[-1] < min(self._untaken)
@@ -118,7 +129,7 @@ class LoopJudge:
         self._ordered.update(items)
 
     def check_queue(self, queue: Sequence[int]) -> None:
-        """Check the items that a lane has just got, and those that it has not admitted."""
+        """Check the number of large items that a call stream has received but not admitted (L7)."""
         assert self.plan.limits is not None
         large = sum(number in self.plan.large_items for number in queue)
         allowed = 2 * max(1, self.plan.limits.concurrency)
@@ -137,7 +148,11 @@ class LoopJudge:
             self._ready_s.pop(number, None)
 
     def check_call(self) -> None:
-        """A call that outlasts the lease of its lane cannot be counted by anybody."""
+        """Count a call that is starting, and check the call limits (L5).
+
+        Calls that outlast their call stream's lease are ignored, because no scheduler could track
+        them.
+        """
         limits = self.plan.limits
         assert limits is not None
         self._calls += 1
@@ -155,22 +170,29 @@ class LoopJudge:
         self._require(is_allowed, f"L5: {self._calls} calls have begun")
 
     def check_waiting(self) -> None:
-        """Call this several times a second while the script runs."""
+        """Check rules L9 to L11. Call this several times a second while the script is running."""
         calm_s = max(self._world.calm_s, self._back_s)
         self._check_results(calm_s)
         self._check_error(calm_s)
         self._check_idle_lanes(calm_s)
 
     def _check_results(self, calm_s: float) -> None:
-        """A result from before a fault can be lost, and one after an error is not needed."""
+        """Check that ready results are delivered promptly (L9).
+
+        Results from before a fault are exempt because they can be lost, and results after the first
+        bad item because they are not needed.
+        """
         for first, ready_s in self._ready_s.items():
             if ready_s > calm_s + 4 * self._delay_s and not 0 <= self._first_bad < first:
                 is_due = self._now_s() - ready_s > RESULT_S_MAX + 3 * self._delay_s
                 self._require(self._has_verdict or not is_due, f"L9: the result of {first} waits")
 
     def _check_error(self, calm_s: float) -> None:
-        """A failure from before a fault can be lost. With ``calls_max``, a second try can rightly
-        wait for the calls that others leave."""
+        """Check that the loop's error does not wait for a later item (L10).
+
+        A failure from before a fault is exempt because it can be lost. Loops with ``calls_max`` are
+        exempt because a retry can legitimately wait for quota that other attempts have not used.
+        """
         now_s = self._now_s()
         limits = self.plan.limits
         if self._failed_s <= calm_s or (limits and limits.calls_max is not None):
@@ -183,7 +205,8 @@ class LoopJudge:
         if earliest <= self._first_bad or awaits_other_jobs or not is_due:
             self._error_waits_s = now_s
         allowed_s = ERROR_S_MAX + 12 * self._delay_s
-        if limits is not None:  # the share of a lane that is stopped is free only after its lease
+        if limits is not None:
+            # A stopped call stream's quota is released only when its lease expires.
             allowed_s += ALLOWANCE_LEASE_S + ALLOWANCE_TRANSIT_S
         is_in_time = now_s - self._error_waits_s <= allowed_s
         self._require(is_in_time, f"L10: the error of {self._first_bad} waits for item {earliest}")
@@ -203,7 +226,7 @@ class LoopJudge:
             self._require(is_in_time, f"L11: lane {lane.order.attempt.task} holds a slot")
 
     def check_end(self, failure: Failure | None) -> None:
-        """Check a loop whose reader has got its last result, or its error."""
+        """Check rules L2, L3 and L6 once the script has received the last result or an error."""
         plan = self.plan
         work = self._world.verdict.work
         left_out = {number for number, is_left_out in self._is_left_out.items() if is_left_out}
@@ -226,7 +249,7 @@ class LoopJudge:
 
 
 def list_items(order: LoopOrder) -> Sequence[int]:
-    """Return the numbers of the items that an order gives to a worker."""
+    """Return the numbers of the items that an order assigns to a worker."""
     if isinstance(order, FeedLane):
         return [item.split.first_index for item in order.items]
     if isinstance(order, StartAttempt) and isinstance(work := order.work, MapWork):

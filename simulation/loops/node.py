@@ -1,4 +1,4 @@
-"""A node with the real lender and the real queue for its slots, and with simulated workers."""
+"""A simulated node that runs the real lender and slot queue, with simulated workers."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ HOLD_S = 10.0
 
 
 class LendingPool:
-    """Does what ``workers/pool/pool.py`` does for a lender.
+    """A simulated worker pool with the parts of ``workers/pool/pool.py`` that a lender uses.
 
     Attributes:
-        jobs: those that have processes here, which keep their models.
+        jobs: the jobs that have processes on this node. Those processes keep their models loaded.
     """
 
     def __init__(self, time: VirtualTime, slots: int, judges: Mapping[str, WorkerWitness]) -> None:
@@ -45,7 +45,8 @@ class LendingPool:
         self.queue = FairQueue(time.now_s, 0, slots, slots + 1)
         self.workers: list[SimulatedWorker] = []
         self.jobs: set[str] = set()
-        self._waiting: set[Assignment] = set()  # for the judge, which does not ask the queue
+        # Waiting tasks are tracked separately, so that the judge does not depend on the queue.
+        self._waiting: set[Assignment] = set()
         self._judges = judges
         self._numbers = count()
         self._is_watched = False
@@ -93,7 +94,7 @@ class LendingPool:
         return {worker.order.attempt.job_id for worker in self.workers}
 
     def add_other_job(self, job_id: str, tasks: int) -> None:
-        """Submit tasks that run until they are stopped."""
+        """Submit tasks of a competing job, which run until they are stopped."""
         for number in range(tasks):
             id_ = AttemptId(job_id, "map", number, 0)
             functions = Functions(b"", None, b"")
@@ -130,10 +131,11 @@ class LendingPool:
 
 
 class LendingNode:
-    """A node from its start until its death.
+    """One incarnation of a simulated node that runs attempts for loops.
 
     Attributes:
-        attendances: for each request of that kind, whether its connection is still open.
+        attendances: for each request by which a script shows that it is present, a function that
+            returns whether the request's connection is still open.
     """
 
     def __init__(self, pool: LendingPool, folder: Path) -> None:
@@ -158,10 +160,14 @@ class LendingNode:
         self.is_alive = self.is_reachable = False
         self.pool.close()
         for message, reply in [*self._held.items()]:
-            self._release(message, reply)  # the reply is lost
+            # The node is already unreachable, so this reply is never delivered.
+            self._release(message, reply)
 
     def list_holdings(self, job_id: str) -> Sequence[str]:
-        """Return what the node has for a loop. The file with its functions has its id."""
+        """Return the resources that the node still holds for a loop.
+
+        A simulated loop's code file can be recognized because it contains the loop's id.
+        """
         files = [path.name for path in self.folder.glob("*") if path.read_text() == job_id]
         return files + ["slots or processes"] * (job_id in self.pool.jobs)
 
@@ -185,7 +191,7 @@ class LendingNode:
 
 
 def _ignore(*_: object) -> None:
-    """Nobody reads the output and the history of a simulated node."""
+    """Discard the output and history events of a simulated node."""
 
 
 def _no_cache(*_: object) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Draws the scripts, their loops and the faults of a simulated run."""
+"""Generates the plan of a loop simulation: its scripts, their loops, and the faults."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ LONG_S = 20.0
 
 @dataclass(frozen=True)
 class ItemsPlan:
-    """One loop.
+    """The items and options of one simulated loop.
 
     Attributes:
-        limits: for the calls; None if the items go in batches.
-        slow: the seconds of the items that are not quick.
-        bad: what is wrong with the items that always fail.
-        large_items, large_results: the numbers of those that are far larger than the others.
+        limits: the call limits, or None if the items are sent in batches.
+        slow: the duration in seconds of each slow item, by item number.
+        bad: the failure mode of each item that always fails, by item number.
+        large_items, large_results: the numbers of the items whose data or results are much larger
+            than usual.
     """
 
     items: int
@@ -59,7 +60,7 @@ class ItemsPlan:
 
 @dataclass(frozen=True)
 class ScriptPlan:
-    """A script that zips these loops, and takes ``body_s`` for each row of results."""
+    """A script that zips several loops, and spends ``body_s`` on each row of results."""
 
     loops: tuple[ItemsPlan, ...]
     body_s: float
@@ -67,12 +68,13 @@ class ScriptPlan:
 
 @dataclass(frozen=True)
 class LoopPlan(EventPlan):
-    """One run.
+    """The nodes, scripts and faults of one run of the loop simulator.
 
     Attributes:
-        slots: of each node that is there from the start.
-        delay_us_max: of a message.
-        acts: each has the number of a node or of a script. One with a duration is then over.
+        slots: the number of slots on each of the initial nodes.
+        delay_us_max: the maximum delay of a message.
+        acts: the faults, each with the number of the affected node or script. A fault that has a
+            duration is undone afterwards.
     """
 
     seed: int
@@ -83,7 +85,7 @@ class LoopPlan(EventPlan):
 
 
 def draw_plan(seed: int) -> LoopPlan:
-    """Return a run. Its first loop has batches for an even seed, and lanes for an odd one."""
+    """Generate a plan whose first loop uses batches for even seeds, and call streams otherwise."""
     draw = RandomStream(seed, "loops")
     slots = tuple(draw.within(1, 3) for _ in range(draw.within(1, 3)))
     scripts = tuple(
@@ -112,9 +114,11 @@ def _draw_loop(draw: RandomStream, items: int, *, has_lanes: bool) -> ItemsPlan:
     flaws = RAISES, CRASHES, UNPICKLABLE, EXHAUSTS
     bad = {draw.below(items): draw.one_of(flaws) for _ in range(draw.one_of((0, 0, 1, 3)))}
     skips = draw.chance(0.4)
-    if bad and not skips and draw.chance(0.7):  # the error must not wait for these
+    # Make the items after the first bad one slow, to check that the error does not wait for them.
+    if bad and not skips and draw.chance(0.7):
         slow.update(dict.fromkeys(range(min(bad) + 1, items), LONG_S))
-    if draw.chance(0.15):  # this call outlasts the absence of its script
+    # Make an early call so long that it outlasts the absence of its script.
+    if draw.chance(0.15):
         slow[draw.below(min(items, 10))] = LONG_S
     large = (range(draw.below(2 * items), draw.within(items // 2, 2 * items)) for _ in range(2))
     return ItemsPlan(items, limits, skips, draw.chance(0.5), draw.chance(0.7), slow, bad, *large)
@@ -122,7 +126,8 @@ def _draw_loop(draw: RandomStream, items: int, *, has_lanes: bool) -> ItemsPlan:
 
 def _draw_node_faults(draw: RandomStream, nodes: int) -> list[PlanEvent]:
     kinds = [draw.one_of(NODE_FAULTS) for _ in range(draw.one_of((0, 0, 1, 2, 4, 6)))]
-    if draw.chance(0.2):  # after two kills, a good item can rightly count as bad
+    # Kill at most one worker, because two kills can legitimately make a good item count as bad.
+    if draw.chance(0.2):
         kinds.append(KILLS)
     return [
         PlanEvent(

@@ -1,4 +1,4 @@
-"""Runs a plan: starts its nodes and scripts, and carries out its faults."""
+"""Runs a plan of the loop simulator: starts its nodes and scripts, and injects its faults."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class _LoopPlanRun:
             self._cut_off(act, node)
 
     def _cut_off(self, act: PlanEvent, node: LendingNode) -> None:
-        """Each script can notice that before the node is back, or not."""
+        """Disconnect or kill a node for a while. Each script may or may not notice the outage."""
         [number], world, time = act.nodes, self._world, self._time
         node.is_reachable = False
         world.calm_s = max(world.calm_s, time.now_s() + act.duration_us / SECOND_US + 1)
@@ -124,10 +124,12 @@ class _LoopPlanRun:
                 judge.note_over()
         elif act.kind == ABANDONS:
             script.leave()
-        elif act.kind == CANCELLED:  # at one node, so that the script has to tell the others
+        elif act.kind == CANCELLED:
+            # Cancel the loop on one node only, so that the script has to notify the others.
             node = self._world.draw.one_of([*self._world.nodes.values()])
             judge = self._world.draw.one_of(judges)
-            judge.note_pause(RUN_S_MAX, is_connected=True)  # the node drops its results
+            # That node drops the loop's results, so suspend the checks for prompt delivery.
+            judge.note_pause(RUN_S_MAX, is_connected=True)
             node.lender.end(judge.job_id)
         else:
             script.paused_until_us = now_us + act.duration_us

@@ -1,4 +1,4 @@
-"""A script in the roles of its loops' drivers and links, and of the user's ``for`` loop."""
+"""A simulated script: the user's ``for`` loop, and each loop's driver and links to the nodes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,11 @@ _LARGE_ITEM = bytes(LARGE_ITEM_BYTES)
 
 
 class SimulatedScript:
-    """Takes a result from each loop in turn, as ``zip`` does. It owns the events of its loops."""
+    """A simulated script that takes a result from each of its loops in turn, like ``zip``.
+
+    The script owns its loops' simulation events, so they are delayed or dropped when it is paused
+    or killed.
+    """
 
     def __init__(self, world: LoopWorld, plan: ScriptPlan, judges: list[LoopJudge]) -> None:
         self.world = world
@@ -63,7 +67,8 @@ class SimulatedScript:
         self.world.time.at(int(seconds * SECOND_US), self, action)
 
     def read(self) -> None:
-        """Take the results that are there, until the body of the ``for`` loop runs."""
+        """Consume the available results, stopping when the body of the ``for`` loop starts to
+        run."""
         while not self._is_in_body:
             loop = self.loops[self._taken % len(self.loops)]
             if not loop.take():
@@ -85,7 +90,7 @@ class SimulatedScript:
 
 
 class SimulatedLoop:
-    """The real scheduler of a loop, fed and read as by ``client/loops/map_loop.py``."""
+    """A loop that feeds and reads the real scheduler, as ``client/loops/map_loop.py`` does."""
 
     def __init__(self, script: SimulatedScript, judge: LoopJudge) -> None:
         self.script = script
@@ -96,7 +101,8 @@ class SimulatedLoop:
         plan = judge.plan
         now_s = self.world.time.now_s
         rules = TaskRules(skips=plan.skips, backups=plan.backups)
-        # So few items get all lanes at once, unless their number is unknown.
+        # With so few items, a loop of known length would start all of its call streams immediately.
+        # Some loops therefore hide their length.
         length = None if plan.limits is not None and plan.items % 2 else plan.items
         settings = LoopSettings(judge.job_id, rules, ATTEMPTS_MAX, ALLOWANCE_LEASE_S, length)
         settings = settings._replace(untaken_bytes_max=UNTAKEN_BYTES_MAX)
@@ -106,11 +112,12 @@ class SimulatedLoop:
         self.links: dict[Member, _SimulatedLink] = {}
         self._link_numbers = count(1)
         self._has_begun = False
-        self._waiting: dict[int, ItemOutcomes] = {}  # by their first items
+        self._waiting: dict[int, ItemOutcomes] = {}  # first item -> unconsumed outcomes
         self._added = self._taken = self._in_hand = 0
 
     def take(self) -> bool:
-        """Hand out the outcome of one item, or return False. The first call starts the loop."""
+        """Consume one item's outcome, or return False if none is ready. Starts the loop if
+        needed."""
         if self.judge.is_over:
             return False
         if not self._has_begun:
@@ -160,7 +167,7 @@ class SimulatedLoop:
             self.scheduler.lose(member, "it is silent")
 
     def act(self) -> None:
-        """Do what follows from an event."""
+        """React to an event: collect new outcomes, send pending orders, and let the script read."""
         ledger = self.scheduler.ledger
         for outcomes in ledger.outcomes:
             self.judge.check_outcomes(outcomes)
@@ -193,7 +200,7 @@ class SimulatedLoop:
 
 
 class _SimulatedLink:
-    """The conversation with one node. A request is repeated until its reply has arrived."""
+    """A loop's connection to one node. Each request is retried until its reply is received."""
 
     def __init__(self, loop: SimulatedLoop, node: int, number: int) -> None:
         self.orders: list[LoopOrder] = [PutData(loop.code.name, loop.code.data)]
@@ -284,7 +291,7 @@ class _SimulatedLink:
 
 
 def _describe(order: LoopOrder) -> object:
-    """Return an order without the data of its items, for a trace."""
+    """Return a summary of an order for the trace, omitting the data of its items."""
     if isinstance(order, FeedLane) and order.items:
         return "FeedLane", order.lane, list_items(order)
     if isinstance(order, StartAttempt):

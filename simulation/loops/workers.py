@@ -1,4 +1,4 @@
-"""Stands in for the worker processes of a node. An item's result is its number."""
+"""Simulated worker processes for loops. The result of each item is the item's number."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ LARGE_RESULT_BYTES = 2000
 
 
 class WorkerWitness(Protocol):
-    """Is told what the workers of a loop do (``judge.py``)."""
+    """Interface through which a loop's workers report their activity to the judge
+    (``judge.py``)."""
 
     plan: ItemsPlan
 
@@ -51,7 +52,7 @@ class WorkerWitness(Protocol):
 
 
 class SlotOwner(Protocol):
-    """What a worker needs of its pool (``node.py``)."""
+    """Interface of the pool in which a simulated worker runs. ``node.py`` implements it."""
 
     time: VirtualTime
     queue: FairQueue
@@ -60,7 +61,7 @@ class SlotOwner(Protocol):
 
 
 class SimulatedWorker:
-    """An attempt in a slot. This one is of another job, and runs until it is stopped."""
+    """An attempt that occupies a slot. This base class, used for competing jobs, never finishes."""
 
     paused_until_us = 0
 
@@ -72,14 +73,14 @@ class SimulatedWorker:
         self.later(START_S, self.begin)
 
     def begin(self) -> None:
-        """Begin the work, once the process is ready."""
+        """Hook that starts the work once the simulated process is ready."""
 
     def later(self, seconds: float, action: Callable[..., None], *arguments: object) -> None:
         self.pool.time.at(math.ceil(seconds * SECOND_US), self, action, *arguments)
 
 
 class LoopWorker(SimulatedWorker):
-    """An attempt of a loop. ``current``: the item that it has begun last."""
+    """An attempt of a loop. ``current`` is the number of the item that it started last."""
 
     def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
         super().__init__(pool, task)
@@ -90,7 +91,7 @@ class LoopWorker(SimulatedWorker):
 
     @property
     def first_item(self) -> int | None:
-        """The earliest item that it works on."""
+        """The lowest number among the items that this attempt is working on, or None."""
         raise NotImplementedError
 
     def crash(self, *, is_killed: bool = False) -> None:
@@ -121,7 +122,7 @@ class LoopWorker(SimulatedWorker):
 
 
 class SimulatedBatch(LoopWorker):
-    """Maps items one after another, and gives the rest back if they are slow."""
+    """A batch attempt, which maps its items in order and returns the rest if they are slow."""
 
     @property
     def first_item(self) -> int | None:
@@ -172,7 +173,8 @@ class SimulatedBatch(LoopWorker):
         left_out = [
             number for number in numbers if number in self.plan.bad or number in self._known
         ]
-        if left_out and self.order.skipping is None:  # results are pickled together, at the end
+        if left_out and self.order.skipping is None:
+            # A batch's results are pickled together, so an unpicklable one fails only at the end.
             self.judge.note_failure(left_out[0])
             failure = _failure(BadPairError, left_out[0])
             self.pool.end(self, Failed(failure, False, record=numbers[-1] - self.first_index))
@@ -182,7 +184,7 @@ class SimulatedBatch(LoopWorker):
 
 
 class SimulatedLane(LoopWorker):
-    """A lane as in ``execution/loops/call_stream.py``, together with the thread of its slot."""
+    """A simulated call stream (``execution/loops/call_stream.py``) and its slot's thread."""
 
     def __init__(self, pool: SlotOwner, task: Assignment, judge: WorkerWitness) -> None:
         super().__init__(pool, task, judge)
@@ -194,7 +196,8 @@ class SimulatedLane(LoopWorker):
         self._link = task.calls
         self._started = 0
         self._queue: deque[int] = deque()
-        self._admitted: deque[int] = deque()  # they wait for the rate
+        # Admitted items are within the concurrency quota, and wait only for the rate limit.
+        self._admitted: deque[int] = deque()
         self._has_begun = self._is_closing = self._awaits_rate = False
         self._called_s = self._worked_s = -math.inf
         self._link.connect(lambda: self.later(0, self._work))
@@ -209,7 +212,7 @@ class SimulatedLane(LoopWorker):
 
     @property
     def idle_s(self) -> float:
-        """For how long it has had no item."""
+        """Time for which the call stream has had no items."""
         has_work = self.in_flight or self._admitted or self._queue or not self._has_begun
         return 0.0 if has_work else self.pool.time.now_s() - self._worked_s
 
@@ -246,7 +249,8 @@ class SimulatedLane(LoopWorker):
             self.pool.end(self, MapOutput("", (), Counts(calls_started=self._started)))
 
     def _take_feeds(self) -> bool:
-        """Returns whether the lane is to end."""
+        """Process the pending messages from the script, and return whether the stream must
+        close."""
         if self.pool.queue.keeps_others_waiting(self.task.job):
             self._link.end_if_idle()
         is_ending = False
@@ -313,7 +317,10 @@ class SimulatedLane(LoopWorker):
 
 
 _CAUSES = {RAISES: "KeyError", EXHAUSTS: ""}
-"""An error without a cause can be temporary, so its item gets all attempts."""
+"""The cause that is reported for each failure mode.
+
+An error without a cause might be transient, so its item is tried the maximum number of times.
+"""
 
 
 def _failure(kind: type[Exception], number: int) -> Failure:

@@ -1,4 +1,4 @@
-"""What the scripts, the nodes and the judges of a run share."""
+"""The state that the scripts, nodes and judges of a loop simulation share."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ TOLD_CHARACTERS_MAX = 1500
 
 
 class LoopWorld:
-    """One run.
+    """The shared state of one loop simulation: its plan, clock, trace, verdict and nodes.
 
     Attributes:
-        nodes: the latest one with each number.
-        calm_s: when the latest fault of a node or of a worker is over.
+        nodes: the latest incarnation of each node, by node number.
+        calm_s: the time by which all node outages so far are over.
     """
 
     def __init__(self, plan: LoopPlan, *, readable: bool) -> None:

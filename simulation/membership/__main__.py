@@ -1,4 +1,4 @@
-"""``python -m simulation.membership``: measure the failure detector and the view."""
+"""``python -m simulation.membership``: measure the failure detector and the membership view."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Flags = argparse.Namespace
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line: measure a claim and print the table."""
+    """Run the experiment that the command line selects, and print its table."""
     flags = _parser().parse_args(arguments)
     measure: Callable[[Flags], Table] = flags.measure
     print(measure(flags).text())

@@ -1,4 +1,4 @@
-"""Measure how long a ring takes to become ideal again, also if its first member dies."""
+"""Measures how long a ring takes to become ideal after faults, including during its startup."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ WAIT_S_MAX = 600
 
 
 def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, seed: int) -> Table:
-    """Some members pause at once, for so long that they are dropped, and then continue.
+    """Measure recovery after several members pause long enough to be dropped, and then resume.
 
-    ``rounds`` are those of the median member. Whole lists are corrected by one member per round, so
-    lists of sixteen take up to sixteen rounds.
+    The table reports the median number of maintenance rounds per member. A correction to the
+    successor lists advances by one member per round, so lists of length 16 take up to 16 rounds.
     """
     table = Table(
         (
@@ -58,7 +58,11 @@ def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, see
 
 
 def closing(members: Sequence[int], runs: int, seed: int) -> Table:
-    """One member is killed; another one's host vanishes, so that nothing refuses connections."""
+    """Measure how long the ring takes to bypass a failed member.
+
+    In one case the member is killed. In the other its host vanishes, so connections time out
+    instead of being refused.
+    """
     table = Table(("members", "killed: closed after s", "at most", "vanished: after s", "at most"))
     for size in members:
         row: list[float] = []
@@ -77,7 +81,7 @@ def closing(members: Sequence[int], runs: int, seed: int) -> Table:
 
 
 def partition(members: int, minutes: float, runs: int, seed: int) -> Table:
-    """Two random halves cannot reach each other for ``minutes``."""
+    """Measure recovery from a partition into two random halves that lasts for ``minutes``."""
     table = Table(("members", "minutes", "rings meanwhile", "one ring after s", "ideal after s"))
     for run in range(seed, seed + runs):
         world = _settled(members, run)
@@ -94,12 +98,13 @@ def partition(members: int, minutes: float, runs: int, seed: int) -> Table:
 
 
 def bootstrap(members: int, killed_at_ms: Sequence[int], seed: int) -> Table:
-    """All others join at the same time through the first member, which is killed meanwhile.
+    """Measure a startup in which all nodes join through the first member, and that member dies.
 
-    Members that have joined by then and know others become a ring. Members that know only the first
-    one are cut off. The rest cannot join, because the address does not answer, and have no ring. If
-    the first member dies before any node has asked it twice, there can be rings that do not know
-    each other. They merge when a node starts at its address again, which all of them remember.
+    Members that have already joined and know other members form a ring. Members that know only the
+    first member are cut off. The remaining nodes cannot join, because their seed does not respond.
+    If the first member dies before any node has queried it twice, separate rings can form. They
+    merge when a node starts at the first member's address again, because all of them remember that
+    address.
     """
     table = Table(
         ("members", "killed after ms", "joined by then", "serve", "cut off", "refused", "outcome")
@@ -138,6 +143,7 @@ def _settled(members: int, seed: int) -> RingWorld:
 
 
 def _some(members: int, share: float, seed: int) -> list[int]:
+    """Return a random sample of member numbers, whose size is the fraction ``share``."""
     draws = RandomStream(seed, "some")
     left = list(range(members))
     return [left.pop(draws.below(len(left))) for _ in range(int(members * share))]
@@ -148,10 +154,10 @@ def _until_ideal(world: RingWorld) -> float:
 
 
 def _until(world: RingWorld, holds: Callable[[], bool]) -> float:
-    """Seconds until the condition holds.
+    """Run the simulation until the condition holds, and return the elapsed virtual seconds.
 
     Raises:
-        Violation: it does not hold in time.
+        Violation: the condition does not hold within ``WAIT_S_MAX``.
     """
     began_us = world.now_us
     while not holds():

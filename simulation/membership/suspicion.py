@@ -1,10 +1,10 @@
-"""Count false deaths: live members that are declared dead, by our detector and by plain SWIM.
+"""Counts false deaths (live members declared dead) for our failure detector and for plain SWIM.
 
-Both see the same faults: processes that pause (1 to 30 s, heavy-tailed), one-way links, and storms
-that lose a quarter of all messages. *Plain* is the same code with the rule of SWIM in
-hashicorp/memberlist without Lifeguard (``config.go``: a suspicion of 4 max(1, log10 N) s). A
-suspect is dead if neither the observer nor the three others that it asks have heard from it in this
-time, regardless of confirmations and of the observer's own state.
+Both detectors face the same faults: process pauses (1 to 30 s, heavy-tailed), one-way links, and
+network storms that drop a quarter of all messages. *Plain* SWIM is our code with the rule of
+hashicorp/memberlist without Lifeguard (``config.go``: a suspicion timeout of 4 max(1, log10 N) s).
+It declares a suspect dead if neither the observer nor the three peers that it queries have heard
+from the suspect within that timeout, regardless of confirmations and of the observer's own health.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from simulation.ring.world import RingWorld
 
 WARM_UP_S = 5
 EPISODE_US = 30 * SECOND_US
-"""Verdicts about one member within this time of each other are one false death."""
+"""Verdicts about the same member count as one false death if they are less than this far apart."""
 
 
 class PlainSwim(FailureDetector):
-    """SWIM's rule, without Lifeguard's corrections and without ours."""
+    """A failure detector with SWIM's original rule, without Lifeguard's refinements or ours."""
 
     def patience_s(self, suspect: Member) -> float:
         return 4.0 * max(1.0, math.log10(len(self._others()) + 1))
@@ -41,7 +41,7 @@ class PlainSwim(FailureDetector):
 
 
 class PlainMember(RingMember):
-    """A member that judges by :class:`PlainSwim`."""
+    """A ring member that uses :class:`PlainSwim` as its failure detector."""
 
     def __init__(self, me: Member, *, now_s: Callable[[], float], **rest: Any) -> None:
         super().__init__(me, now_s=now_s, **rest)
@@ -57,7 +57,7 @@ class PlainMember(RingMember):
 def suspicion(
     members: int, seconds: int, seed: int, *, pause_s: tuple[float, float] = (1.0, 30.0)
 ) -> Table:
-    """False deaths of both detectors, under the same faults."""
+    """Tabulate the false deaths of plain SWIM and of our detector, under identical faults."""
     table = Table(("detector", "verdicts", "false deaths", "of running members", "pauses", "links"))
     acts = draw_faults(members, seconds, seed, pause_s)
     pauses = sum(act.kind == RingActKind.PAUSE for act in acts)
@@ -72,7 +72,10 @@ def suspicion(
 def draw_faults(
     members: int, seconds: int, seed: int, pause_s: tuple[float, float]
 ) -> tuple[PlanEvent, ...]:
-    """A pause and a one-way link for every twenty members each 10 s, and a storm each minute."""
+    """Generate pauses, one-way links and network storms.
+
+    There is one pause and one one-way link per 20 members every 10 s, and one storm per minute.
+    """
     draws = RandomStream(seed, "suspicion")
     acts: list[PlanEvent] = []
     low_us, high_us = (int(bound * SECOND_US) for bound in pause_s)
@@ -94,7 +97,7 @@ def draw_faults(
 def false_deaths(
     members: int, seconds: int, seed: int, acts: Sequence[PlanEvent], kind: type[RingMember]
 ) -> list[FalseDeath]:
-    """Every false verdict of every member. No member dies, so all verdicts are false."""
+    """Run the faults, and return all death verdicts. No member dies, so every verdict is false."""
     world = RingWorld(
         RingRunSettings(seed, members=members, successors_max=16),
         [address_of(number) for number in range(members)],
@@ -109,7 +112,7 @@ def false_deaths(
 
 
 def episodes(verdicts: Sequence[FalseDeath]) -> int:
-    """The number of false deaths: verdicts of several observers about one member count once."""
+    """Count false deaths, treating closely spaced verdicts about the same member as one."""
     last_us: dict[Member, int] = {}
     count = 0
     for verdict in verdicts:

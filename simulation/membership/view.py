@@ -1,7 +1,7 @@
-"""Measure how many lookups need only one request while members come and go.
+"""Measures how many lookups need only one request under churn.
 
-Members look up keys from their own knowledge first, so a key of another member costs at least one
-request.
+A member first consults its own state, so looking up a key that another member owns costs at least
+one request.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LOOKUPS_PER_S = 20.0
 
 
 class LookupTraffic(Traffic):
-    """Traffic that counts lookups by the number of members asked."""
+    """Traffic that counts one-hop lookups separately from all other lookups."""
 
     one_hop = 0
     more_hops = 0
@@ -56,7 +56,11 @@ def one_hop(
     crashing: float = 0.25,
     view_max: int = 1024,
 ) -> Table:
-    """Half of the changes are joins; ``crashing`` is the share of crashes, the rest leave."""
+    """Tabulate the fraction of one-hop lookups for each rate of membership changes.
+
+    Half of the changes are joins, the fraction ``crashing`` are crashes, and the rest are graceful
+    leaves.
+    """
     table = Table(("changes each s", "lookups", "in one hop", "share"))
     for rate in changes_per_s:
         newcomers = 100 + int(2 * rate * (WARM_UP_S + seconds))

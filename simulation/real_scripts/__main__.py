@@ -16,7 +16,7 @@ from simulation.real_scripts.plan import draw_round
 from simulation.real_scripts.run import ScriptRing
 
 LONG_RUN_S = 60.0
-"""From this length on, a run has the stories that take long, and more than one round."""
+"""Minimum ``--seconds`` for a long run, which includes the slow scenarios and repeats rounds."""
 
 
 def main() -> int:
@@ -36,7 +36,8 @@ def main() -> int:
     options = parser.parse_args()
     first = random.randrange(1 << 32) if options.seed is None else options.seed
     folder = Path(tempfile.mkdtemp(prefix="scripts-")).resolve()
-    for name in ("STATE", "CACHE", "CONFIG", "DATA"):  # leave the user's own folders alone
+    # Redirect the XDG directories, so that the run does not touch the user's own files.
+    for name in ("STATE", "CACHE", "CONFIG", "DATA"):
         os.environ[f"XDG_{name}_HOME"] = str(folder / name.lower())
     if violations := _run(folder, first, options.seconds):
         print("FAILED:", *violations, f"The scripts and their logs are in {folder}.", sep="\n")
@@ -46,7 +47,7 @@ def main() -> int:
 
 
 def _run(folder: Path, first_seed: int, seconds: float) -> list[str]:
-    """Play rounds on one ring, and return the violations of the first that has any."""
+    """Run rounds on one ring, and return the violations of the first round that fails."""
     ring = ScriptRing(folder, first_seed)
     is_long = seconds >= LONG_RUN_S
     deadline_s = time.monotonic() + (seconds if is_long else 0.0)

@@ -1,4 +1,4 @@
-"""Checks the log of a script: its limits, its results and its outcome."""
+"""Checks a script's log for exceeded limits, wrong results and an unexpected outcome."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from simulation.real_scripts.plan import STORIES
 from simulation.real_scripts.script import RealScriptPlan, answer, make_item
 
 BYTES_MAX = 600 << 20
-"""Limit for a script's memory, and for the items and the results that are ahead of its loop."""
+"""Limit on a script's peak memory, and on the items or results buffered ahead of its loop."""
 
 
 class LoggedEvent(NamedTuple):
-    """A line of a script's log; ``script.py`` lists the names."""
+    """One line of a script's log. ``script.py`` lists the event names."""
 
     name: str
     loop: int
@@ -28,7 +28,7 @@ class LoggedEvent(NamedTuple):
 
 
 def read_log(plan: RealScriptPlan) -> list[LoggedEvent]:
-    """Return the events so far, without a line that is still being written."""
+    """Return the events logged so far, ignoring an incomplete last line."""
     lines = map(str.split, plan.file("log").read_text().split("\n")[:-1])
     return [
         LoggedEvent(name, int(loop), int(number), int(pid), int(thread), float(at_s), value)
@@ -39,11 +39,12 @@ def read_log(plan: RealScriptPlan) -> list[LoggedEvent]:
 def find_violations(
     plan: RealScriptPlan, events: Sequence[LoggedEvent], slots: int, node_killed_s: float = math.inf
 ) -> Iterator[str]:
-    """Yield what is wrong in the whole log of a script, which has run on so many slots.
+    """Yield a description of each violation in a script's complete log.
 
     Args:
-        node_killed_s: when a node was killed. The calls that it had in flight then can come on top
-            of the concurrency.
+        slots: the total number of slots that were available to the script.
+        node_killed_s: the time at which a node was killed. Calls that were in flight at that time
+            do not count towards the concurrency limit.
     """
     outcome = next((event.value for event in events if event.name == "outcome"), None)
     if outcome != (expected := STORIES[plan.story].outcome):
@@ -77,7 +78,7 @@ def _check_bill(plan: RealScriptPlan, calls: int, outcome: str | None) -> Iterat
 
 
 def _list_calls(events: Iterable[LoggedEvent]) -> list[list[float]]:
-    """Return the times of each call's first and last event. A call that is killed logs no end."""
+    """Return the times of each call's first and last event. A killed call has no ``end`` event."""
     spans: list[list[float]] = []
     latest: dict[tuple[int, int], list[float]] = {}
     for event in events:
@@ -105,7 +106,8 @@ def _check_results(
     plan: RealScriptPlan, results: Sequence[LoggedEvent], outcome: str | None
 ) -> Iterator[str]:
     numbers = [event.number for event in results]
-    if plan.story == "abandoned":  # its loop is not ordered
+    if plan.story == "abandoned":
+        # This scenario uses an unordered loop, so only duplicates are errors.
         if len(set(numbers)) < len(numbers):
             yield "answer: a result came twice"
     elif numbers != [*range(plan.items if outcome == "done" else len(numbers))]:

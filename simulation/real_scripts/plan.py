@@ -1,4 +1,4 @@
-"""Draws the scripts of a round."""
+"""Generates the plans for the scripts that run together in one round."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ ALL_KINDS = (*MAPS, "executor")
 
 
 class ScriptStory(NamedTuple):
-    """What can happen to a script, and how that must end.
+    """A test scenario (*story*) for a script, with its expected outcome.
 
     Attributes:
-        kinds: the kinds of loops that it can happen to.
-        outcome: what the script logs at the end; None if it does not live that long.
-        phase: that of its loops in the history.
-        is_long: whether it takes too long for a short run.
+        kinds: the kinds of loops to which the scenario applies.
+        outcome: the outcome that the script must log, or None if it is killed first.
+        phase: the phase that the history must show for the script's loops.
+        is_long: whether the scenario is too slow for a short run.
     """
 
     kinds: tuple[str, ...]
@@ -31,25 +31,33 @@ class ScriptStory(NamedTuple):
 
 
 STORIES = {
-    "terminated": ScriptStory(ALL_KINDS, None, "cancelled"),  # by SIGTERM
-    "killed": ScriptStory(ALL_KINDS, None, "cancelled"),  # by SIGKILL
-    "stopped": ScriptStory(ALL_KINDS, "done", "done"),  # for a few seconds
-    "frozen": ScriptStory(ALL_KINDS, "done", "done", is_long=True),  # stopped for much longer
-    "asleep": ScriptStory(ALL_KINDS, "done", "done", is_long=True),  # it loses its connections too
-    "cancelled": ScriptStory(ALL_KINDS, "JobCancelledError", "cancelled"),  # by another client
-    "abandoned": ScriptStory(MAPS, "left", "cancelled"),  # it drops its iterator during a call
+    # The script receives SIGTERM or SIGKILL.
+    "terminated": ScriptStory(ALL_KINDS, None, "cancelled"),
+    "killed": ScriptStory(ALL_KINDS, None, "cancelled"),
+    # The script is stopped for a few seconds.
+    "stopped": ScriptStory(ALL_KINDS, "done", "done"),
+    # The script is stopped for much longer, but keeps its connections.
+    "frozen": ScriptStory(ALL_KINDS, "done", "done", is_long=True),
+    # The script is stopped, and also loses its connections.
+    "asleep": ScriptStory(ALL_KINDS, "done", "done", is_long=True),
+    # Another client cancels the loop.
+    "cancelled": ScriptStory(ALL_KINDS, "JobCancelledError", "cancelled"),
+    # The script drops its iterator while a call is running.
+    "abandoned": ScriptStory(MAPS, "left", "cancelled"),
     "zipped": ScriptStory(MAPS, "done", "done"),
-    "fed": ScriptStory(MAPS, "done", "done"),  # its input waits for its results
+    # The loop's input blocks until the earlier results have been consumed.
+    "fed": ScriptStory(MAPS, "done", "done"),
     "overspent": ScriptStory(("lanes",), "CallLimitError", "failed"),
     "resized": ScriptStory(ALL_KINDS, "done", "done"),
-    "flooded": ScriptStory(MAPS, "left", "cancelled", is_long=True),  # by gigabytes, unless bounded
+    # Without backpressure, the loop would buffer gigabytes of items or results.
+    "flooded": ScriptStory(MAPS, "left", "cancelled", is_long=True),
 }
 
 LARGE_BYTES = 200_000
 
 
 def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[RealScriptPlan]:
-    """Return a script for each story. Three seeds in a row give each story all its kinds."""
+    """Return one plan per scenario. Three consecutive seeds cover all kinds of loops for each."""
     draw = random.Random(seed)
     plans = []
     for place, (name, story) in enumerate(STORIES.items()):
@@ -57,13 +65,18 @@ def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[RealScriptPlan
             kind = story.kinds[(seed + place) % len(story.kinds)]
             plain = _draw_plain(draw, str(folder / f"{name}-{seed}"), name, kind)
             plans.append(_fit_to_story(draw, plain))
-    if is_long and draw.random() < 0.5:  # a cancellation could be lost with the node
+    if is_long and draw.random() < 0.5:
+        # This round kills a node. Omit the cancellation, which could be lost with that node.
         return [_expect_lost_node(plan) for plan in plans if plan.story != "cancelled"]
     return plans
 
 
 def _expect_lost_node(plan: RealScriptPlan) -> RealScriptPlan:
-    """The calls that a dead node was allowed count as made, so no ``calls_max`` is sure to last."""
+    """Adapt a plan to a round in which a node is killed.
+
+    A dead node's quota counts as spent, so any ``calls_max`` could run out. The limit is therefore
+    removed, unless the scenario is meant to exceed it.
+    """
     calls_max = plan.calls_max if plan.story == "overspent" else None
     return replace(plan, loses_node=True, calls_max=calls_max)
 
@@ -78,14 +91,16 @@ def _draw_plain(draw: random.Random, path: str, story: str, kind: str) -> RealSc
         concurrency=None if kind == "batches" else draw.randint(2, 4),
         calls_max=items if kind == "lanes" else None,
         call_s=draw.uniform(0.01, 0.05),
-        sizes=((0, 0), (10_000, 0), (0, 100_000)),  # the larger ones are files on the nodes
+        # The larger payloads are stored as files on the nodes.
+        sizes=((0, 0), (10_000, 0), (0, 100_000)),
         read_in_thread=draw.random() < 0.3,
         held=draw.randrange(5, items - 5),
     )
 
 
 def _fit_to_story(draw: random.Random, plan: RealScriptPlan) -> RealScriptPlan:
-    # The results of a batch arrive together, and only the first item is sure to travel alone.
+    # A batch's results are delivered together, and only the first item is guaranteed to be sent on
+    # its own. With batches, the blocked item must therefore be the second one.
     waiting = replace(plan, opens_gate=True, held=plan.held if plan.kind == "lanes" else 1)
     free = replace(plan, held=None, calls_max=None)
     match plan.story:
@@ -93,7 +108,8 @@ def _fit_to_story(draw: random.Random, plan: RealScriptPlan) -> RealScriptPlan:
             return replace(plan, stopped_s=draw.uniform(0.5, 3.0))
         case "frozen":
             return replace(plan, stopped_s=draw.uniform(1.5, 2.5) * SCRIPT_ABSENT_S)
-        case "asleep":  # only the held call is made twice
+        case "asleep":
+            # Allow one extra call, because only the blocked call is repeated.
             calls_max = plan.calls_max and plan.calls_max + 1
             return replace(plan, stopped_s=draw.uniform(0.0, 15.0), calls_max=calls_max)
         case "abandoned":

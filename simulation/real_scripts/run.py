@@ -1,8 +1,9 @@
-"""Runs the scripts of a round at the same time, injects their faults, and checks what they leave.
+"""Runs a round's scripts concurrently, injects their faults, and checks for leaked resources.
 
-A fault strikes while a call of the script waits for its gate. If the script is gone after that, the
-gate stays closed, so only the node can end the call. Every wait is for an event, and only one limit
-of time is tight: the half minute in which the nodes must free what a script has held.
+Each fault is injected while one of the script's calls is blocked, waiting for a *gate* file. If the
+fault terminates the script, the gate never opens, so only the node can stop the call. All waits are
+for specific events. The only tight timeout is the 30 s in which the nodes must release a script's
+resources.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from simulation.real_scripts.plan import STORIES
 from simulation.real_scripts.script import RealScriptPlan
 
 NODES, SLOTS = 3, 3
-"""Slots are scarce, but the calls that wait for their gates cannot take all of them."""
+"""Size of the ring. Slots are scarce, but the blocked calls cannot occupy all of them."""
 
 HELD_S_MAX = 30.0
 STEP_S_MAX = 120.0
-"""A script whose next step takes longer hangs, however busy the machine is."""
+"""Timeout for a script's next step. A longer wait is a hang, even on a busy machine."""
 
 POLL_S = 0.5
 JOBS_LISTED = 1000
@@ -42,13 +43,13 @@ OUTPUT_LINES = 15
 
 
 class BrokenRuleError(Exception):
-    """Something that a script or the nodes must do has not happened in time."""
+    """Raised if a script or the nodes do not do something that is required in time."""
 
 
 def _await_none(list_problems: Callable[[], list[str]], rule: str, timeout_s: float) -> None:
-    """Wait until there are no problems. Raises BrokenRuleError with those that stay.
+    """Poll until there are no problems, or raise BrokenRuleError with the remaining ones.
 
-    This counts its pauses instead of reading a clock, so a machine that stalls gets more time.
+    The timeout counts polls instead of reading a clock, so a stalled machine gets more time.
     """
     for _ in range(round(timeout_s / POLL_S)):
         if not list_problems():
@@ -67,7 +68,7 @@ def _is_alive(pid: int) -> bool:
 
 
 class ScriptRing:
-    """A ring for scripts. Its nodes and the scripts have their temporary files in ``folder``."""
+    """A ring of real nodes for test scripts. All of their temporary files are under ``folder``."""
 
     def __init__(self, folder: Path, seed: int) -> None:
         self.scratch = folder / "tmp"
@@ -77,7 +78,7 @@ class ScriptRing:
         self.node_killed_s = math.inf
 
     def list_files(self) -> Iterator[Path]:
-        """Yield the temporary files, except those that a node keeps for itself."""
+        """Yield the temporary files of the nodes and scripts, except for the nodes' job history."""
         for folder, _, names in os.walk(self.scratch):
             if Path(folder).name != "history":
                 yield from (Path(folder, name) for name in names)
@@ -102,7 +103,7 @@ class ScriptRing:
         return violations
 
     def _restart_node(self, plan: RealScriptPlan) -> None:
-        """Kill a node soon after this script's first call, but not the one that clients enter."""
+        """Kill and restart a node soon after the script's first call, sparing the entry node."""
         cluster = self.cluster
         _await_none(lambda: [] if read_log(plan) else ["no loop has begun"], "hang", STEP_S_MAX)
         time.sleep(cluster.draw.uniform(0.0, 5.0))
@@ -122,10 +123,10 @@ class ScriptRing:
 
 
 class ScriptRun:
-    """The process of one script, from its start to the verdict.
+    """Supervises one script's process, from its start to the final checks.
 
     Args:
-        server: another client of the ring.
+        server: a separate client of the same ring, used to inspect and cancel the script's jobs.
     """
 
     def __init__(self, plan: RealScriptPlan, ring: ScriptRing, server: ServerInterface) -> None:
@@ -146,7 +147,7 @@ class ScriptRun:
             )
 
     def play(self) -> list[str]:
-        """Take the script through its story, and return the violations, each with its name."""
+        """Run the script's scenario, and return the violations, prefixed with the script's name."""
         plan = self._plan
         violations = []
         try:
@@ -166,14 +167,15 @@ class ScriptRun:
         return [f"{plan.file('py').name} ({plan.kind}): {text}" for text in violations]
 
     def close(self) -> None:
-        """Kill the script if it still runs. You can call this again."""
+        """Kill the script if it is still running. This method is idempotent."""
         with self._process:
             self._process.kill()
 
     def _inject_fault(self) -> None:
         plan, process = self._plan, self._process
         if plan.story not in ("terminated", "killed", "stopped", "frozen", "asleep", "cancelled"):
-            return  # the script does it all by itself
+            # In the other scenarios, the script needs no intervention.
+            return
         self._await_step(plan.file("held").exists, "hang", f"call {plan.held} has not begun")
         self._await_step(self._list_jobs, "history", "its loop is not in the list of jobs")
         self._await_step(self._list_workers, "held", "this suite has not found its workers")
@@ -230,10 +232,14 @@ class ScriptRun:
         return sorted(filter(_is_alive, pids))
 
     def _list_files(self) -> list[Path]:
-        """Return the files with the script's function. Others are found when the round is over."""
+        """Return the temporary files that contain the script's function.
+
+        Other leaked files are detected at the end of the round.
+        """
         found = []
         for path in self._ring.list_files():
-            with suppress(OSError), path.open("rb") as file:  # it can be gone, or be a socket
+            # The file might have been deleted, or might be a socket.
+            with suppress(OSError), path.open("rb") as file:
                 if self._plan.path.encode() in file.read(1 << 16):
                     found.append(path)
         return found
@@ -249,7 +255,9 @@ class ScriptRun:
         phases = sorted(job.phase for job in self._server.history(JOBS_LISTED) if self._is_own(job))
         expected = [STORIES[plan.story].phase] * plan.loops
         if (plan.story, plan.kind) == ("cancelled", "executor") and "done" in phases:
-            expected.append("done")  # its later calls are a new job
+            # The executor's later calls form a new job.
+            expected.append("done")
         if plan.loses_node and STORIES[plan.story].outcome is None and not phases:
-            return []  # only the node that was killed has known the loop
+            # The killed node was the only one that knew about the loop.
+            return []
         return [] if phases == expected else [f"its entries are {phases}, not {expected}"]

@@ -1,18 +1,19 @@
-"""The program of each script: ``python NAME.py ADDRESS``, with its plan in ``NAME.json``.
+"""The program that each test script runs: ``python NAME.py ADDRESS``, with its plan in
+``NAME.json``.
 
-It is copied and run as a user's script, so it imports nothing from its package, and its functions
-travel by value. The script and its calls append events to ``NAME.log``:
+This file is copied and run like a user's script, so it imports nothing from its own package, and
+its functions are pickled by value. The script and its calls append these events to ``NAME.log``:
 
     read      the loop has read an item from its input
-    begin     a call has begun
-    alive     a call still waits for the file ``NAME.gate``
-    end       a call has ended
-    got       the loop has handed out a result; the value is its checksum
-    memory    the value is the most memory that the script has had, in bytes
-    outcome   the script's loops are over; the value says how they ended
+    begin     a call has started
+    alive     a call is still waiting for the file ``NAME.gate``
+    end       a call has finished
+    got       the loop has yielded a result; the value is the result's checksum
+    memory    the value is the script's peak memory, in bytes
+    outcome   the script's loops are over; the value is their outcome
 
-After its outcome the script lives on until its standard input is closed. So whatever the nodes free
-before that, they do not free because the process has ended.
+After logging its outcome, the script keeps running until its standard input is closed. This proves
+that the nodes release its resources without relying on the exit of the process.
 """
 
 from __future__ import annotations
@@ -37,32 +38,37 @@ from map_reduce.client.server_interface import ServerInterface
 from map_reduce.errors import CallLimitError, JobCancelledError
 
 ALIVE_S = 0.1
-"""How often a waiting call shows that it still runs."""
+"""Interval at which a blocked call logs that it is still running."""
 
 Payload = tuple[int, bytes]
-"""An item or a result: its number, and its data."""
+"""An item or a result, as a pair of the item's number and the data."""
 
 
 @dataclass(frozen=True)
 class RealScriptPlan:
-    """What one script does, and what is done to it.
+    """The workload of one test script, and the faults that are injected into it.
 
     Attributes:
-        path: that of its files, without a suffix.
-        story: one of ``plan.STORIES``.
-        kind: ``"batches"``, ``"lanes"`` or ``"executor"``.
-        loops: how many loops it zips.
-        concurrency: of each loop with lanes, or the ``max_workers`` of an executor.
-        quick: so many items at the start are empty, take no time, and their calls log nothing.
-        sizes: the bytes of an item and of its result. The other items take them in turn, each pair
-            for ``stretch`` items.
-        held: the item of the first loop whose call waits for the gate.
-        opens_gate: whether the script opens the gate, when it has got the result before ``held``.
-        burst: after so many items, the input waits until all their results were handed out.
-        body_s: how long the body of the loop takes for a result that is not quick.
-        leaves_after: the script leaves its loop when it has got so many results.
-        stopped_s: how long it stays stopped; if it is asleep, after the nodes have given it up.
-        loses_node: whether a node is killed during its round.
+        path: the common path of the script's files, without a suffix.
+        story: the scenario, which is a key of ``plan.STORIES``.
+        kind: ``"batches"``, ``"lanes"`` (call streams) or ``"executor"``.
+        loops: the number of loops that the script zips.
+        concurrency: the concurrency of each loop with call streams, or an executor's
+            ``max_workers``.
+        quick: the number of initial items that are empty, take no time, and whose calls log
+            nothing.
+        sizes: pairs of an item size and a result size, in bytes. The remaining items cycle through
+            these pairs, using each for ``stretch`` items.
+        held: the item of the first loop whose call blocks until the gate file exists.
+        opens_gate: whether the script creates the gate file when it receives the result before
+            ``held``.
+        burst: after each group of this many items, the input blocks until their results are
+            consumed.
+        body_s: the time that the loop body takes for each result after the quick ones.
+        leaves_after: the number of results after which the script breaks out of its loop.
+        stopped_s: how long the script stays stopped. In the scenario "asleep", this time starts
+            when the nodes have released the script's resources.
+        loses_node: whether a node is killed during the script's round.
     """
 
     path: str
@@ -89,7 +95,7 @@ class RealScriptPlan:
         return Path(f"{self.path}.{suffix}")
 
     def sizes_of(self, number: int) -> tuple[int, int]:
-        """Return the bytes of this item and of its result."""
+        """Return the sizes in bytes of this item and of its result."""
         if number < self.quick:
             return 0, 0
         return self.sizes[(number - self.quick) // self.stretch % len(self.sizes)]
@@ -100,7 +106,7 @@ def make_item(plan: RealScriptPlan, number: int) -> Payload:
 
 
 def answer(plan: RealScriptPlan, loop: int, item: Payload) -> Payload:
-    """Return the result of an item, which depends on all of its data."""
+    """Compute an item's result, which depends on all of the item's data."""
     number, data = item
     digest = zlib.crc32(data, 1000 * number + loop).to_bytes(4, "big")
     return number, digest * (1 + plan.sizes_of(number)[1] // 4)
@@ -141,7 +147,7 @@ def _read_items(plan: RealScriptPlan, loop: int, taken: threading.Semaphore) -> 
 def _consume(
     plan: RealScriptPlan, loops: Iterable[Iterable[Payload]], taken: threading.Semaphore
 ) -> str:
-    """Take the results of the loops side by side, and return the outcome."""
+    """Consume the loops' results in lockstep, and return the outcome."""
     for count, row in enumerate(zip(*loops, strict=True), 1):
         for loop, (number, data) in enumerate(row):
             _note(plan, "got", loop, number, zlib.crc32(data))
@@ -161,7 +167,8 @@ def _run_maps(server: ServerInterface, plan: RealScriptPlan) -> str:
         server.map(
             partial(_call, plan, loop),
             _read_items(plan, loop, taken),
-            ordered=plan.story != "abandoned",  # results must go on while a call is held
+            # To abandon its loop, the script must keep receiving results while a call is blocked.
+            ordered=plan.story != "abandoned",
             read_in_thread=plan.read_in_thread,
             concurrency=plan.concurrency,
             calls_max=plan.calls_max,
@@ -180,10 +187,12 @@ def _run_executor(server: ServerInterface, plan: RealScriptPlan) -> str:
 
 
 def _fall_asleep(*_: object) -> None:
-    """Lose all connections, and stop until SIGCONT, as if this were a laptop that is closed."""
+    """Simulate a suspended laptop: drop all connections, and stop until SIGCONT."""
     libc = ctypes.PyDLL(None)
     interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(60)  # PyDLL keeps the GIL too, so no thread can connect again
+    # Prevent thread switches, so that no other thread can reconnect. Calls through PyDLL do not
+    # release the GIL either.
+    sys.setswitchinterval(60)
     for each in gc.get_objects():
         if isinstance(each, socket.socket) and each.family == socket.AF_INET:
             libc.shutdown(each.fileno(), socket.SHUT_RDWR)
@@ -192,7 +201,7 @@ def _fall_asleep(*_: object) -> None:
 
 
 def main() -> None:
-    """Run the loops of the plan, log their outcome, and wait for the end of the standard input."""
+    """Run the plan's loops, log their outcome, and wait until standard input is closed."""
     plan = RealScriptPlan(**json.loads(Path(__file__).with_suffix(".json").read_text()))
     signal.signal(signal.SIGUSR1, _fall_asleep)
     with ServerInterface(sys.argv[1], quiet=True) as server:

@@ -1,4 +1,4 @@
-"""``python -m simulation.records``: run records under faults, decided by seeds."""
+"""``python -m simulation.records``: simulate records under faults, with one run per seed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COLUMNS: dict[str, dict[str, object]] = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; return 1 if a seed failed."""
+    """Run the command, and return exit status 1 if any seed failed."""
     flags = _parser().parse_args(arguments)
     if flags.explore:
         return _explore(flags)

@@ -1,19 +1,20 @@
-"""Check every order in which a few proposers and replicas can act, up to a given depth.
+"""A model checker that tries every interleaving of a few proposers and replicas, up to a depth.
 
-The random search of ``run.py`` goes far and sees little of each place; this one goes a few steps
-and sees everything. The proposers and acceptors are those of ``records``, unchanged. There is no
-world here: its queue and its clock would make states different from which the same can come. What
-can happen next, in any state:
+The random search in ``run.py`` is deep but sparse, whereas this search is shallow but exhaustive.
+It runs the proposers and acceptors of ``dht/records`` unchanged. It uses no simulated world, whose
+queue and clock would distinguish states that have the same future. In any state, these steps are
+possible:
 
-- A request reaches its replica, which answers, and the answer arrives. This is one step, because a
-  lost answer looks like a proposer that continues without it.
-- A proposer continues with the replies that it has, possibly none, because its time is over.
-  Requests without an answer are lost. Up to ``late`` writes among them are delivered later.
+- A replica receives a request, and the proposer receives the response. This is a single step,
+  because a lost response is indistinguishable from a proposer that continues without it.
+- A proposer times out, and continues with the replies that it has, if any. Unanswered requests are
+  lost, except that up to ``late`` writes are delivered later.
 
-A proposer that takes no more steps has crashed. Two states are equal if all replicas hold the same,
-all proposers have received the same, and the same states were accepted by the same replicas: then
-the same steps can follow. After each step, the judge checks that one ballot has one state, and that
-of two committed states, the later one builds on the earlier one.
+A crash is modelled as a proposer that takes no more steps. Two states are equal if all replicas
+hold the same data, all proposers have received the same replies, and the same replicas have
+accepted the same record states. Equal states allow the same steps. After each step, the explorer
+checks that each ballot has one record state, and that each committed state builds on the previous
+one.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ def change_members(*numbers: int) -> Call:
 
 
 def with_hint(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
-    """Call with a hint, right or wrong: an epoch, and the replicas to ask first."""
+    """Wrap a call so that it starts with a possibly wrong hint of the epoch and the replicas."""
 
     def asked(proposer: Proposer, record: Record) -> RecordProcedure[Any]:
         proposer._remember(record, MembersHint(epoch, _replicas(numbers)))
@@ -70,11 +71,16 @@ def with_hint(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Replicas n1, n2, …, the ``born`` ones that decide at first, and each proposer's calls.
+    """The replicas and proposers whose interleavings are explored.
 
-    A proposer makes its calls one after another, whatever their outcome, each with one ballot. If
-    another proposer outbids it, its next call uses what it has learned. ``late``: writes that can
-    arrive late.
+    A proposer makes its calls in order, whatever their outcome, with one ballot per call. If
+    another proposer outbids it, its next call uses what it has learned.
+
+    Attributes:
+        replicas: the number of replicas, which are named n1, n2, and so on.
+        born: the replicas in the record's initial configuration.
+        calls: the calls of each proposer.
+        late: the maximum number of delayed writes that can be pending.
     """
 
     replicas: int
@@ -103,34 +109,38 @@ SCENARIOS = {
         ),
     ),
 }
-"""The names for the command line."""
+"""The scenarios to explore, by their names on the command line."""
 
 
 class PendingRequests(NamedTuple):
-    """The requests that a proposer waits for, by place; None if all its calls have ended."""
+    """A proposer's outstanding requests by replica index, or None if all its calls are over."""
 
     requests: dict[int, Message] | None
 
 
 Votes = frozenset[tuple[Ballot, int, RecordState]]
-"""The accepted states: ballot, place of the replica, state."""
+"""All acceptances so far, as tuples of ballot, replica index and record state."""
 
 
 class State(NamedTuple):
+    """The combined state of all replicas and proposers: one vertex of the search graph."""
+
     held: tuple[Held, ...]
-    histories: tuple[int, ...]  # for each proposer: all it has received
-    replies: tuple[tuple[tuple[int, Message], ...], ...]  # to its current requests, by place
+    # For each proposer, an id for the sequence of all replies that it has received.
+    histories: tuple[int, ...]
+    # For each proposer, the replies to its current requests, with their replica indexes.
+    replies: tuple[tuple[tuple[int, Message], ...], ...]
     late: frozenset[tuple[int, AcceptRecord]]
     votes: Votes
 
 
 @dataclass
 class Explored:
-    """The number of new states after each step, and the violation, if any."""
+    """The result of an exploration: the number of new states at each depth, and any violation."""
 
     new: list[int] = field(default_factory=list)
     violation: str | None = None
-    whole: bool = False  # whether all possible states were seen
+    whole: bool = False  # whether all reachable states were visited
 
     @property
     def states(self) -> int:
@@ -138,7 +148,7 @@ class Explored:
 
 
 class Explorer:
-    """Searches all states of a scenario. ``kind`` is the class of its proposers, or a mutant."""
+    """A breadth-first search of a scenario's states. ``kind`` is the proposer class or a mutant."""
 
     def __init__(self, scenario: Scenario, kind: type[Proposer] = Proposer) -> None:
         self._scenario = scenario
@@ -152,7 +162,7 @@ class Explorer:
         self._judged: dict[Votes, str | None] = {}
 
     def explore(self, depth_max: int, states_max: int = 10_000_000) -> Explored:
-        """Check all states within ``depth_max`` steps; stop at the first violation."""
+        """Check all states within ``depth_max`` steps, stopping at the first violation."""
         count = len(self._scenario.calls)
         held = tuple(Held(self.record.name) for _ in self._replicas)
         first = State(held, (0,) * count, ((),) * count, frozenset(), frozenset())
@@ -227,7 +237,8 @@ class Explorer:
         return self._numbers[key]
 
     def _wait(self, number: int, history: int) -> PendingRequests:
-        """A proposer's requests after all it has received, found by one replay."""
+        """Return a proposer's outstanding requests, by replaying its history. The result is
+        cached."""
         key = number, history
         if key not in self._paused:
             sent: list[Replies] = []
@@ -254,7 +265,8 @@ class Explorer:
             try:
                 yield from call(proposer, self.record)
             except ClusterError:
-                continue  # any outcome is fine
+                # A failed call is a valid outcome, and the proposer moves on to its next call.
+                continue
 
     def _judge(self, votes: Votes) -> str | None:
         if votes not in self._judged:

@@ -1,14 +1,16 @@
-"""Check the invariants of records whenever a replica replies.
+"""Checks the invariants of the record protocol whenever a replica replies.
 
-    Q1  the history of a record is linearizable (linearizability.py, after the run)
-    Q2  one ballot has one state; a committed state builds on all that were committed before it
-    Q3  each epoch has one committed configuration; a state of an epoch is accepted only after the
-        previous epoch is committed, and follows from it: C, (C, C'), C'
-    Q4  no replica breaks its word: promises and accepted ballots only grow, also over restarts
-    Q5  in a record with masters, the master's epoch never decreases, and each has one master
-    Q7  a record is buried only if its deletion was committed; a client that has seen the deletion
-        sees nothing else afterwards (run.py)
-    Q8  in the end, the nodes have replaced all lost members of the record (run.py)
+    Q1  A record's history is linearizable (checked after the run, by linearizability.py).
+    Q2  Each ballot has one state. A committed state builds on all earlier committed states.
+    Q3  Each epoch has one committed configuration. A state of an epoch is accepted only after
+        the previous epoch is committed, and the configurations follow the order C, (C, C'), C'.
+    Q4  No replica breaks a promise: promised and accepted ballots only grow, even across
+        restarts.
+    Q5  In a record that holds a lease, the master's epoch never decreases, and each epoch has
+        one master.
+    Q7  A record is buried only if its deletion was committed. A client that has seen the
+        deletion never sees another state afterwards (checked in run.py).
+    Q8  The nodes eventually replace all of a record's lost members (checked in run.py).
 
 Q6 (a task has one committed output) follows from Q5 and Q1, because the ledger's value is the
 payload of a lease.
@@ -39,7 +41,7 @@ from simulation.verdict import Violation
 
 
 def builds_on(later: RecordState, earlier: RecordState) -> bool:
-    """Whether one committed state comes from another by changes, according to its writers."""
+    """Return whether one committed state derives from another, judging by its list of writers."""
     since = later.version - earlier.version
     writer = earlier.writers[-1] if earlier.writers else NO_BALLOT
     same = since >= len(later.writers) or later.writers[-1 - since] == writer
@@ -47,11 +49,11 @@ def builds_on(later: RecordState, earlier: RecordState) -> bool:
 
 
 class RecordJudge:
-    """Observes the replicas of one record.
+    """Observes the replicas of one record, and checks the protocol's invariants.
 
     Args:
-        strict: check Q2 to Q5. If false, only the notes are kept, to see how a broken protocol
-            affects histories.
+        strict: whether to check Q2 to Q5. If false, the judge only tracks the state, which shows
+            how a broken protocol affects the histories that clients see.
     """
 
     def __init__(self, record: Record, *, strict: bool, leases: bool) -> None:
@@ -63,12 +65,12 @@ class RecordJudge:
         self._configs: dict[int, tuple[Config, ...]] = {}
         self._masters: dict[int, Member | None] = {0: None}
         self._promises: dict[Replica, tuple[Ballot, Ballot]] = {}
-        self.writers: dict[int, Ballot] = {}  # of each committed version
+        self.writers: dict[int, Ballot] = {}  # committed version -> ballot that wrote it
         self.latest = (NO_BALLOT, record.initial_state)
         self.checks = 0
 
     def received(self, replica: Replica, held: Held) -> None:
-        """Check Q4 with what a replica knows before it handles a message."""
+        """Check that a replica still remembers its promises before it handles a message (Q4)."""
         if not self._strict:
             return
         promised, accepted = self._promises.get(replica, (NO_BALLOT, NO_BALLOT))
@@ -78,12 +80,13 @@ class RecordJudge:
             raise Violation(f"Q4: {replica} promised {promised} and has forgotten it")
 
     def buries(self, replica: Replica) -> None:
-        """Check Q7 before a replica forgets all but the record's deletion."""
+        """Check that the record's deletion is committed before a replica discards its state
+        (Q7)."""
         if self._strict and not self.latest[1].deleted:
             raise Violation(f"Q7: {replica} buries a record that is not deleted")
 
     def replied(self, replica: Replica, request: Message, reply: Message) -> None:
-        """Note a reply that a replica sends."""
+        """Record the promise or acceptance in a replica's reply, and check the invariants."""
         self.checks += 1
         if isinstance(reply, RecordHeld) and isinstance(request, PrepareRecord):
             self._note_promise(replica, request.ballot, reply.accepted)
@@ -92,14 +95,14 @@ class RecordJudge:
             self._accepted(replica, request.ballot, request.state)
 
     def recoverable(self, copies: Iterable[Held], alive: set[Replica]) -> bool:
-        """Whether every state that a proposer can find has a majority of live replicas."""
+        """Return whether every state that a proposer could find has a quorum of live replicas."""
         ballot, state = self.latest
         later = [copy.state for copy in copies if copy.state and copy.accepted >= ballot]
         configs = [config for copy in [state, *later] for config in copy.configs]
         return is_quorum(alive, configs)
 
     def members(self, copies: Iterable[Held]) -> Config:
-        """All replicas that a proposer may have to ask."""
+        """Return all replicas that a proposer might have to query."""
         states = [self.latest[1], *(copy.state for copy in copies if copy.state)]
         return distinct_members([config for state in states for config in state.configs])
 

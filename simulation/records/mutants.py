@@ -1,7 +1,7 @@
-"""Run the protocol of records without one of its rules.
+"""Mutants of the record protocol, each of which omits one rule.
 
-A checker that finds no errors proves nothing. For each of these mutants, the tests show that it
-finds one.
+A judge that never reports a violation proves nothing, so the tests use these mutants to show that
+the judge detects bugs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from map_reduce.messages.records import Ballot, Config, RecordState, Replica
 
 
 class SkipsIdentityWrite(Proposer):
-    """Members change on top of a state that was only seen, without an identity write."""
+    """A mutant that reconfigures from a state that it has read but not committed by rewriting
+    it."""
 
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
         held: HeldAnswers = {}
@@ -27,7 +28,7 @@ class SkipsIdentityWrite(Proposer):
 
 
 class EpochlessBallots(Proposer):
-    """Ballots are (number, proposer)."""
+    """A mutant whose ballots have no epoch, but only a number and a proposer."""
 
     def _next_ballot(self, epoch: int) -> Ballot:
         return super()._next_ballot(0)
@@ -37,25 +38,26 @@ class EpochlessBallots(Proposer):
 
 
 class SkipsIdentityWriteEpochless(SkipsIdentityWrite, EpochlessBallots):
-    """Both of these mutants."""
+    """A mutant that combines :class:`SkipsIdentityWrite` and :class:`EpochlessBallots`."""
 
 
 class NewMajorityOnly(Proposer):
-    """While members change, a majority of the new ones is enough."""
+    """A mutant that requires only a majority of the new members during a reconfiguration."""
 
     def _deciding(self, state: RecordState) -> tuple[Config, ...]:
         return state.configs[-1:]
 
 
 class UnitedMajority(Proposer):
-    """While members change, a majority of old and new ones together is enough."""
+    """A mutant whose joint quorum is a single majority of the old and new members combined."""
 
     def _is_quorum(self, agreeing: Collection[Replica], configs: tuple[Config, ...]) -> bool:
         return is_quorum(agreeing, [distinct_members(configs)])
 
 
 class CurrentSuccessors(Proposer):
-    """A majority of the nodes that seem to be at the record's place is enough."""
+    """A mutant whose quorum is a majority of the nodes that it believes to succeed the record's
+    key."""
 
     view: Config = ()
 
@@ -64,14 +66,15 @@ class CurrentSuccessors(Proposer):
 
 
 class BackAndForth(Proposer):
-    """A half-done change of another node is undone instead of finished."""
+    """A mutant that rolls back another node's unfinished reconfiguration instead of completing
+    it."""
 
     def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
         return (joint.configs[0],)
 
 
 class BlindRetry(Proposer):
-    """A change is repeated without a search for the first one."""
+    """A mutant that retries a write without checking whether the first attempt took effect."""
 
     def _found_own(
         self, record: Record, own_writes: dict[Ballot, RecordState], read: RecordState
@@ -80,21 +83,25 @@ class BlindRetry(Proposer):
 
 
 class LaterWrite(Proposer):
-    """The next write without a first phase is at a ballot that leaves room for others."""
+    """A mutant that skips phase 1 for its next write, but uses a new ballot instead of the next
+    step.
+
+    This leaves a gap in which another proposer's ballot can fall.
+    """
 
     def _next_step(self, ballot: Ballot) -> Ballot:
         return self._next_ballot(ballot.epoch)
 
 
 class AnyoneFirst(Proposer):
-    """Every process may write first without asking for promises."""
+    """A mutant in which any process, not only the record's creator, can skip phase 1 at first."""
 
     def _may_begin(self, record: Record) -> bool:
         return record.name not in self._begun
 
 
 class HastyReader(Proposer):
-    """A read returns the latest state of a majority, without committing it."""
+    """A mutant whose reads return a majority's latest state without committing it."""
 
     def _read(self, record: Record) -> RecordProcedure[RecordState]:
         held: HeldAnswers = {}
@@ -105,10 +112,17 @@ class HastyReader(Proposer):
 
 @dataclass(frozen=True)
 class RecordMutant:
-    """A proposer with a fault, or flags for the nodes: replies leave before the disk has their
-    data; a node that lost its disk keeps its identity; a replica with a full disk continues without
-    it; a tombstone is buried without being committed; buried names are forgotten. ``drifts`` gives
-    CurrentSuccessors its view."""
+    """The bugs to inject into a record simulation. The defaults are the production behaviour.
+
+    Attributes:
+        proposer: the proposer class, which can be a mutant.
+        replies_first: replies are sent before their data is on disk.
+        keeps_identity: a node keeps its replica identity after losing its disk.
+        goes_on_when_full: a replica continues without persisting when its disk is full.
+        buries_unread: a tombstone is buried without being committed.
+        forgets: the names of buried records are forgotten.
+        drifts: reconfigurations only update the views that :class:`CurrentSuccessors` uses.
+    """
 
     proposer: type[Proposer] = Proposer
     replies_first: bool = False
@@ -139,4 +153,4 @@ MUTANTS = {
     "bury-what-is-merely-seen": RecordMutant(buries_unread=True),
     "forget-tombstones": RecordMutant(forgets=True),
 }
-"""The names for the command line."""
+"""The record mutants, by their names on the command line."""

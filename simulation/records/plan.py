@@ -1,4 +1,4 @@
-"""Draw the outside events of a simulated record, as data, before the run."""
+"""Generates the plan of a record simulation: all of its workload and faults, before it runs."""
 
 from __future__ import annotations
 
@@ -8,26 +8,33 @@ from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
 SPAN_US = 3 * SECOND_US
-"""Everything begins within this virtual time."""
+"""Length of the period of virtual time over which a plan's events are spread."""
 
 OPERATIONS = ("read", "read", "write", "cas", "cas", "add", "add")
 LEASE_OPERATIONS = ("take over", "take over", "commit", "commit", "commit", "read")
 FAULTS = (
-    *("crash",) * 3,  # the disk remains
-    *("lose",) * 2,  # crash, and the disk is lost
+    # A crash preserves the node's disk, whereas "lose" is a crash that also destroys it.
+    *("crash",) * 3,
+    *("lose",) * 2,
     *("pause",) * 3,
     *("split",) * 2,
     *("deafen",) * 2,
-    *("slow", "fill"),  # of disks; a full one ends the replica until the node restarts
+    # These are disk faults. A full disk disables the replica until the node restarts.
+    *("slow", "fill"),
     "storm",
 )
 
 
 @dataclass(frozen=True)
 class RecordAct(PlanEvent):
-    """One outside event. ``nodes``: the nodes concerned. For a change of members: the node that
-    makes it, then the candidates in order; the first ``number`` become members. ``first``: nodes
-    from a lookup on the ring, to be asked first."""
+    """One operation or fault in the plan of a record simulation.
+
+    Attributes:
+        nodes: the affected nodes. For a reconfiguration, the node that performs it, followed by the
+            candidates in order.
+        number: for a reconfiguration, how many of the candidates become members.
+        first: the nodes to query first, as if a ring lookup had returned them.
+    """
 
     number: int = 0
     first: tuple[int, ...] = ()
@@ -35,9 +42,15 @@ class RecordAct(PlanEvent):
 
 @dataclass(frozen=True)
 class RecordPlan(EventPlan):
-    """``members``: number of the first members. ``leases``: the record has masters. ``care``:
-    number of members that the nodes maintain; 0: they do nothing. ``crash_chance``: probability
-    that a process dies while it sends the requests of a second phase, so that only one is sent."""
+    """The configuration and events of one run of the record simulator.
+
+    Attributes:
+        members: the number of initial members.
+        leases: whether the record holds a master's lease instead of a plain register.
+        care: the number of members that repair maintains, or 0 to disable repair.
+        crash_chance: the probability that a process dies while sending its phase 2 requests, so
+            that only one of them is sent.
+    """
 
     seed: int
     nodes: int
@@ -49,11 +62,15 @@ class RecordPlan(EventPlan):
 
 
 def draw_plan(seed: int) -> RecordPlan:
-    """Draw a run, except what happens to each message.
+    """Generate a run's plan from a seed. Message delays and losses are drawn during the run.
 
-    In three of four seeds the record is a register, in every fourth it has masters. Every fourth
-    seed is in *turmoil*: almost only changes of few members, and few of them finish. In every
-    fourth, the nodes maintain the record themselves. In every fourth, it is deleted in the end.
+    The record is a lease for every fourth seed, and a register otherwise. Each of the following
+    also applies to a quarter of the seeds:
+
+    - *Turmoil*: the run consists mostly of reconfigurations of few members, and few of them
+      complete.
+    - The nodes repair the record themselves.
+    - The record is eventually deleted.
     """
     draws = RandomStream(seed, "shape")
     leases = seed % 4 == 3
@@ -77,7 +94,7 @@ def draw_plan(seed: int) -> RecordPlan:
 def _draw_operations(
     draws: RandomStream, nodes: int, leases: bool, lookups: float
 ) -> list[RecordAct]:
-    """In bursts, so that proposers disturb each other."""
+    """Generate client operations. They come in bursts, so that proposers contend."""
     acts: list[RecordAct] = []
     for _ in range(draws.within(4, 9)):
         burst_us = draws.below(SPAN_US)
@@ -93,7 +110,10 @@ def _draw_operations(
 
 
 def _draw_lookup(draws: RandomStream, nodes: int, lookups: float) -> tuple[int, ...]:
-    """Usually proposers know the members; sometimes they only have a lookup, possibly wrong."""
+    """Generate the possibly wrong result of a ring lookup, with probability ``lookups``.
+
+    Otherwise return an empty tuple, and the proposer uses the members that it knows.
+    """
     if not draws.chance(lookups):
         return ()
     return tuple(node for node in range(nodes) if draws.chance(0.4))
@@ -102,7 +122,7 @@ def _draw_lookup(draws: RandomStream, nodes: int, lookups: float) -> tuple[int, 
 def _draw_changes(
     draws: RandomStream, nodes: int, changes: int, sizes: tuple[int, ...], lookups: float
 ) -> list[RecordAct]:
-    """Changes of members, some by two nodes at once."""
+    """Generate reconfigurations, some of which two nodes attempt concurrently."""
     acts: list[RecordAct] = []
     for _ in range(changes):
         at_us = draws.below(SPAN_US)
@@ -119,7 +139,8 @@ def _draw_changes(
 
 
 def _draw_end(draws: RandomStream, nodes: int) -> list[RecordAct]:
-    """The record is deleted, perhaps by two nodes at once, and then buried by some nodes."""
+    """Generate one or more concurrent deletions of the record, followed by burials on some
+    nodes."""
     at_us = SPAN_US // 2 + draws.below(SPAN_US // 3)
     acts = [RecordAct(at_us, "delete", (draws.below(nodes),))]
     for _ in range(draws.within(0, 2)):

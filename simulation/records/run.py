@@ -1,4 +1,4 @@
-"""Carry out and judge a plan for records."""
+"""Runs a plan of the record simulator, and checks the outcome."""
 
 from __future__ import annotations
 
@@ -24,13 +24,16 @@ from simulation.verdict import Verdict, Violation
 DRIFT_LAG_US_MAX = SECOND_US // 2
 REPAIR_INTERVAL_US = 40_000
 REPAIR_UNTIL_US = 2 * SPAN_US
-"""Each node looks after the record at this interval, and until this time."""
+"""Interval between a node's repair rounds, and the time at which the periodic rounds stop."""
 
 QUIET_US_MAX = 1000 * SECOND_US
-"""After repeated failures, a node waits for minutes before it moves the record again."""
+"""Time allowed for repair after the last fault.
+
+It is long because a node backs off for minutes after repeatedly failing to move a record.
+"""
 
 STEP = 1000
-"""Written values are multiples of this, so they differ even after additions."""
+"""Spacing between written values, which keeps them distinct even after increments."""
 
 
 def run_plan(
@@ -43,14 +46,15 @@ def run_plan(
     """Run the plan, and return the judge's verdict.
 
     Args:
-        strict: check all invariants of the protocol; otherwise only what users can see.
+        strict: whether to check all of the protocol's invariants, rather than only the behaviour
+            that users can observe.
     """
     with silenced_log():
         return RecordRun(plan, mutant, strict, readable).carry_out()
 
 
 class RecordRun:
-    """One running plan."""
+    """One execution of a record plan."""
 
     def __init__(
         self, plan: RecordPlan, mutant: RecordMutant, strict: bool, readable: bool
@@ -59,10 +63,11 @@ class RecordRun:
         self._strict = strict
         self._world = RecordWorld(plan, mutant=mutant, strict=strict, readable=readable)
         self._unfinished: dict[int, Operation] = {}
-        self._procedures: dict[int, RecordProcedure[Any]] = {}  # by key
+        self._procedures: dict[int, RecordProcedure[Any]] = {}  # operation number -> procedure
         self._quiet = False
-        self._deleted: float = float("inf")  # the event by which a client knew
-        self._epoch_seen: dict[int, int] = {}  # the master's epoch, by node
+        # The number of the trace event at which a client first saw that the record was deleted.
+        self._deleted: float = float("inf")
+        self._epoch_seen: dict[int, int] = {}  # node number -> last lease epoch that it saw
         self._history: list[Operation] = []
         self.outcome = Verdict()
 
@@ -132,12 +137,12 @@ class RecordRun:
             self._use_register(process, act)
 
     def _known_members(self, node: int) -> tuple[Any, ...]:
-        """The next live node's knowledge of the members."""
+        """Return the record's members according to the next live node, as a hint for ``node``."""
         others = sorted(self._world.processes(), key=lambda process: process.number < node)
         return others[0].proposer.known(self._world.record).members if others else ()
 
     def _can_spare(self, node: int) -> bool:
-        """Whether the record stays available without this node's memory."""
+        """Return whether the record would stay available if this node lost its disk."""
         remaining = self._world.replicas() - {self._world.replica_of(node)}
         return self._world.judge.recoverable(self._world.held(), remaining)
 
@@ -158,7 +163,7 @@ class RecordRun:
         )
 
     def _run_repair(self, number: int) -> None:
-        """Run one round of a node's care for the record (``dht/records/repair.py``)."""
+        """Run one round of record repair on a node (see ``dht/records/repair.py``)."""
         world, process = self._world, self._world.process(number)
         if world.now_us < REPAIR_UNTIL_US and not self._quiet:
             world.at(REPAIR_INTERVAL_US, None, self._run_repair, number)
@@ -179,7 +184,7 @@ class RecordRun:
         process.repairing = False
 
     def _bury(self, process: ReplicaProcess) -> None:
-        """A node has kept a tombstone long enough."""
+        """Bury the record if it is deleted, as a node does once a tombstone is old enough."""
         world = self._world
         held = process.acceptor.held(world.record.name)
         if held.state is None or not (held.state.deleted or self._plan.care):
@@ -227,7 +232,7 @@ class RecordRun:
         | RecordProcedure[ChangeOutcome]
         | RecordProcedure[None],
     ) -> None:
-        """Run an operation, and note its times and its outcome."""
+        """Run an operation, and record its start, end and outcome in the history."""
         called = self._world.trace.events
         key = len(self._procedures)
         self._unfinished[key] = Operation(act.kind, arguments, called)
@@ -262,9 +267,10 @@ class RecordRun:
         process.run(settling, ended)
 
     def _undecided(self) -> list[Operation]:
-        """The operations with unknown outcome, each with its place if it was committed.
+        """Return the operations whose outcome is unknown to their callers.
 
-        Deletions are not in the history; Q7 judges them.
+        Those that were committed get their position in the linearization. Deletions are omitted,
+        because Q7 covers them.
         """
         world = self._world
         places = {
@@ -286,7 +292,8 @@ class RecordRun:
         self.outcome.work[f"{kind} {ending}"] += 1
 
     def _use_lease(self, process: ReplicaProcess, act: RecordAct) -> None:
-        """Masters change; each relies on the last epoch that it saw, however old."""
+        """Read, take over or write under the lease, using the node's last seen epoch, even if
+        stale."""
         proposer = process.proposer
         record = self._world.record
         epoch = self._epoch_seen.get(process.number, 0)
@@ -318,7 +325,8 @@ class RecordRun:
             raise Violation(f"Q5: a master of epoch {epoch} committed in epoch {lease.epoch}")
 
     def _after_quiet(self) -> None:
-        """After all faults: if a majority remains, every node can read again."""
+        """After the last fault, check that every node can read the record if a majority
+        survives."""
         world = self._world
         world.crash_chance = 0.0
         self._quiet = True
@@ -348,7 +356,7 @@ class RecordRun:
         return self._deleted < float("inf")
 
     def _check_repaired(self) -> None:
-        """Q8: the nodes restore a full group of replicas that are not lost."""
+        """Check that repair restores a full group of surviving replicas (Q8)."""
         world = self._world
         until_us = world.now_us + QUIET_US_MAX
         while not self._is_repaired():

@@ -1,4 +1,4 @@
-"""Simulate nodes with disks that keep one record."""
+"""The world of the record simulator: nodes with disks, which replicate a single record."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ TIMEOUT_S = 0.15
 DISK_US = (50, 20_000)
 DOWN_US = (1_000, 1_000_000)
 SLOWNESS = 20
-"""A write to a slow disk takes this many times as long."""
+"""Factor by which a slow disk increases the write latency."""
 
 GONE_AFTER_S = 0.15
 PAUSE_S_MAX = 0.3
-"""For the care for records, in a world that lasts for seconds."""
+"""Timeouts for record repair, scaled down for a simulation that lasts only seconds."""
 
 T = TypeVar("T")
 
 
 class ReplicaProcess(Host):
-    """A node's process from start to end. The disk outlives it."""
+    """One incarnation of a node that hosts a replica and a proposer. Its disk outlives it."""
 
     world: RecordWorld
 
@@ -64,10 +64,12 @@ class ReplicaProcess(Host):
         self.disk_busy_until_us = 0
         self.slow_until_us = 0
         self.disk_full = False
-        self.replica_ended = False  # its disk refused a write
+        # The replica shuts down when a disk write fails.
+        self.replica_ended = False
         self.care: RecordRepair | None = None
         self.repairing = False
-        self.seen = 0  # the last value that its user saw
+        # The last value that this node's client saw, which its next compare-and-set expects.
+        self.seen = 0
 
     def handle(self, message: Message, sender: Member | None) -> Message | VirtualProcess[Message]:
         if isinstance(message, GetReplica):
@@ -80,7 +82,7 @@ class ReplicaProcess(Host):
     def _answer(
         self, request: Message, effects: tuple[ReplicaEffect, ...]
     ) -> VirtualProcess[Message]:
-        """In order: a reply leaves when everything before it is on disk."""
+        """Persist a request's effects, and return the reply once all earlier writes are on disk."""
         *written, last = effects
         assert isinstance(last, Reply)
         replies_first = self.world.mutant.replies_first
@@ -98,7 +100,7 @@ class ReplicaProcess(Host):
         return No("this replica has ended") if self.replica_ended else None
 
     def persist(self, effects: Iterable[ReplicaEffect]) -> None:
-        """Write the effects to disk, one after the other."""
+        """Schedule the disk writes for these effects, in order."""
         world = self.world
         for effect in effects:
             assert isinstance(effect, Persist)
@@ -119,8 +121,10 @@ class ReplicaProcess(Host):
 
 
 class CrashingDriver(VirtualDriver):
-    """Notes the first writer at each ballot. Sometimes the host dies during the second phase, so
-    that only one of its requests is sent."""
+    """A driver that sometimes crashes its host in phase 2, after sending only one of the requests.
+
+    It also records which procedure first wrote at each ballot.
+    """
 
     def __init__(self, process: ReplicaProcess) -> None:
         world = process.world
@@ -161,7 +165,7 @@ class CrashingDriver(VirtualDriver):
 
 
 class RepairedReplica:
-    """A node's replica, as its care for records sees it."""
+    """Adapter that exposes a simulated node's acceptor to :class:`RecordRepair`."""
 
     def __init__(self, acceptor: Acceptor) -> None:
         self.me = acceptor.me
@@ -169,14 +173,14 @@ class RepairedReplica:
         self.all_entries = acceptor.all_entries
 
     def bury(self, name: str, now_s: int) -> None:
-        """Do nothing: the plan has acts for this."""
+        """Do nothing, because the plan's events decide when a record is buried."""
 
     def forget(self, name: str) -> None:
-        """Do nothing: the plan has acts for this."""
+        """Do nothing, because the plan's events decide when a record is forgotten."""
 
 
 class _NodeClock(NamedTuple):
-    """A clock with its own rate."""
+    """A node's local clock, which runs at ``rate`` times the speed of virtual time."""
 
     world: RecordWorld
     rate: float
@@ -186,12 +190,12 @@ class _NodeClock(NamedTuple):
 
 
 def refuse_effect(effect: RecordEffect) -> object:
-    """Fail: here the steps of :class:`RecordRepair` are a process, which asks others."""
+    """Fail, because the simulator must drive the steps of :class:`RecordRepair` in virtual time."""
     raise AssertionError(f"{effect} takes its time")
 
 
 class RecordWorld(World):
-    """The nodes of a plan, all up, and their only record."""
+    """The nodes of a record simulation, which all start up immediately, and their single record."""
 
     def __init__(
         self,
@@ -213,7 +217,7 @@ class RecordWorld(World):
         self._clock_rates = [clocks.one_of((0.5, 0.9, 1.0, 1.1, 2.0)) for _ in range(plan.nodes)]
         self._started = 0
         self.disks: list[dict[str, Held]] = [{} for _ in range(plan.nodes)]
-        self.wrote: dict[Ballot, object] = {}  # the procedure that first wrote at a ballot
+        self.wrote: dict[Ballot, object] = {}  # ballot -> procedure that first wrote at it
         self._replicas = [self._new_replica(number) for number in range(plan.nodes)]
         for number in range(plan.nodes):
             self.start(number)
@@ -230,7 +234,7 @@ class RecordWorld(World):
         return Replica(self.addresses[number], self._started)
 
     def start(self, number: int, hint: Config = ()) -> None:
-        """Start a node that is down."""
+        """Start a node, unless it is already up."""
         if self.host(number) is not None:
             return
         self._started += 1
@@ -265,11 +269,11 @@ class RecordWorld(World):
         return [cast("ReplicaProcess", host) for host in self.hosts()]
 
     def members(self) -> list[Member]:
-        """The members of the ring, which drops dead ones at once."""
+        """Return the ring's members. This idealized ring drops dead members immediately."""
         return [process.proposer.me for process in self.processes()]
 
     def end(self, number: int, *, disk_lost: bool = False) -> None:
-        """Crash a node. Data that was not on disk is lost; with ``disk_lost``, the disk too."""
+        """Crash a node, losing its unwritten data. With ``disk_lost``, also wipe its disk."""
         if (process := self.process(number)) is not None:
             process.up = False
             if disk_lost:
@@ -278,20 +282,20 @@ class RecordWorld(World):
                     self._replicas[number] = self._new_replica(number)
 
     def replicas(self) -> set[Replica]:
-        """The replicas that are not lost, up or down."""
+        """Return the replicas that still have their disks, whether their nodes are up or down."""
         return set(self._replicas)
 
     def replica_of(self, number: int) -> Replica:
         return self._replicas[number]
 
     def held(self) -> list[Held]:
-        """The record's state in all replicas that are not lost."""
+        """Return the record's state in the memory and on the disk of each surviving replica."""
         disks = [disk.get(self.record.name) for disk in self.disks]
         memories = [process.acceptor.held(self.record.name) for process in self.processes()]
         return memories + [held for held in disks if held]
 
     def drift(self, members: Config, lag_us_max: int) -> None:
-        """Let each node see, at different times, that ``members`` are at the record's place."""
+        """Set each node's view of the record's successors to ``members``, after a random delay."""
         for process in self.processes():
             self.at(self.draws.within(0, lag_us_max), process, _set_view, process.proposer, members)
 

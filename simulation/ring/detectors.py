@@ -10,10 +10,10 @@ from map_reduce.messages.identifiers import Member
 
 
 class PerfectDetector(FailureDetector):
-    """A failure detector that is never wrong, and ignores evidence from others."""
+    """Base class for failure detectors that are never wrong, and ignore reports from peers."""
 
     def __init__(self) -> None:
-        """Remember nothing."""
+        """Skip the base class's initialization, because this detector needs none of its state."""
 
     def tick(self) -> Collection[Member]:
         return ()
@@ -51,7 +51,7 @@ class PerfectDetector(FailureDetector):
         return ()
 
     def ended(self, member: Member) -> bool:
-        """Whether the member is down."""
+        """Return whether the member is known to be down."""
         raise NotImplementedError
 
     def suspects(self, member: Member) -> bool:
@@ -65,7 +65,8 @@ class PerfectDetector(FailureDetector):
 
 
 class OracleDetector(PerfectDetector):
-    """Knows deaths at once: every member that is not up is dead."""
+    """A failure detector that knows of each death immediately, by consulting the simulated
+    world."""
 
     def __init__(self, is_up: Callable[[Member], bool]) -> None:
         self._is_up = is_up

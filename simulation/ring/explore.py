@@ -1,10 +1,12 @@
-"""Check every interleaving of a small ring with the production procedures.
+"""A model checker that runs the production procedures in every interleaving of a small ring.
 
-``small_ring.py`` defines the steps. There is no world here, because its queue and its clock would
-distinguish states that have the same future. The search is breadth first, so the path to a wrong
-state is as short as possible. Checked in every state: R1 to R4 and that a principal remains
-(accurate verdicts), and, on demand, that rounds of stabilize without further faults make the ring
-ideal.
+``small_ring.py`` defines the steps. There is no simulated world, whose queue and clock would
+distinguish states that have the same future. The search is breadth-first, so a counterexample is as
+short as possible.
+
+With accurate failure detection, every state must satisfy R1 to R4 and have a principal (see
+``dht/ring/invariants.py``). Optionally, the search also checks that fault-free stabilization makes
+the ring ideal from every state.
 """
 
 from __future__ import annotations
@@ -24,20 +26,21 @@ from simulation.ring.small_ring import (
 
 @dataclass
 class Exploration:
-    """The result of an exploration."""
+    """Statistics and violations from an exhaustive search of a small ring's states."""
 
     states: int = 0
     steps: int = 0
-    depth: int = -1  # all states within this many steps were checked
+    # All states within this many steps of the start have been checked.
+    depth: int = -1
     exhausted: bool = False
     wrong: list[str] = dataclasses.field(default_factory=list)
 
 
 def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Exploration:
-    """Search breadth first until all states are seen, one is wrong, or ``states_max`` are seen."""
+    """Search breadth-first, up to the first violation or until ``states_max`` states are seen."""
     findings = Exploration()
     start = ring.start()
-    numbers: dict[SmallState, int] = {start: 0}  # in the order of discovery
+    numbers: dict[SmallState, int] = {start: 0}  # state -> index in order of discovery
     parents = _SearchTree()
     heals: set[SmallState] = set()
     frontier = [start]
@@ -71,7 +74,7 @@ def explore(ring: SmallRing, states_max: int, *, healing: bool = False) -> Explo
 
 
 class _SearchTree:
-    """For each state, the state and step by which it was first found, in 12 bytes."""
+    """A compact record of the parent state and the step that first led to each state."""
 
     def __init__(self) -> None:
         self._parents = array("q", [-1])
@@ -83,7 +86,7 @@ class _SearchTree:
         self._steps.append(int(step) << 8 | member)
 
     def labels(self, number: int) -> list[Label]:
-        """The steps that lead to a state."""
+        """Return the sequence of steps from the initial state to the state with this number."""
         labels: list[Label] = []
         while number > 0:
             packed = self._steps[number]

@@ -1,12 +1,13 @@
-"""Check whether a simulated ring is as it must be.
+"""Checks the invariants of a simulated ring.
 
-With accurate detectors, the invariants R1 to R6 of ``dht/ring/invariants.py`` are checked after
-every atomic step that changed a member's place. In rings of more than ``SMALL_MEMBERS``, those that
-need all members (R1, R3, R4, R5) are checked at intervals. The assumptions of the published proof
-are ensured: a member crashes or leaves only if every other one keeps a live successor, in its list
-and in the lists on their way to it, and if a principal remains.
+With accurate failure detectors, invariants R1 to R6 of ``dht/ring/invariants.py`` are checked after
+every atomic step that changes a member's neighbours. In rings larger than ``SMALL_MEMBERS``, the
+global invariants (R1, R3, R4, R5) are checked only periodically. The simulator also enforces the
+assumptions of the published proof. A member can crash or leave only if a principal remains, and if
+every other member keeps a live successor, both in its own list and in any list in transit to it.
 
-With the production detector, nothing is ensured, and the ring must be ideal again after quiet.
+With the production detector, these assumptions are not enforced. The ring must then become ideal
+again once the faults have stopped.
 """
 
 from __future__ import annotations
@@ -33,20 +34,22 @@ from simulation.ring.settled import Circle, fill_fingers, has_fingers
 from simulation.verdict import Violation
 
 SMALL_MEMBERS = 32
-"""Rings up to this size are checked completely after every change; a ring of k times this size
-after every k changes."""
+"""Maximum size of a ring that is checked completely after every change.
+
+A ring of k times this size is checked after every k changes.
+"""
 
 
 FLAWS_LISTED_MAX = 8
-"""Most flaws that are listed for a ring."""
+"""Maximum number of problems to report for a ring."""
 
 
 GRACE_ROUNDS = 3
-"""Rounds after its own pause in which a member judges no other (F1)."""
+"""Number of rounds after its own pause in which a member must not declare a peer dead (F1)."""
 
 
 class JudgedMember(Protocol):
-    """The part of a node's process that the judge sees."""
+    """Interface through which the ring judge inspects a node process."""
 
     ring: RingMember
     up: bool
@@ -56,7 +59,7 @@ class JudgedMember(Protocol):
 
 
 class JudgedRing(Protocol):
-    """The part of a ring's world that the judge sees."""
+    """Interface through which the ring judge inspects the simulated world."""
 
     settings: RingRunSettings
     now_us: int
@@ -76,37 +79,39 @@ class JudgedRing(Protocol):
 
 
 class FalseDeath(NamedTuple):
-    """A live member was declared dead."""
+    """A verdict that wrongly declared a live member dead."""
 
     at_us: int
     by: Member
     member: Member
-    stopped: bool  # its process was paused then, or shortly before
+    # Whether the member's process was paused at that time, or shortly before.
+    stopped: bool
 
 
 class RingJudge:
-    """Observes every step of a world."""
+    """Checks the ring's invariants as a simulation runs, and compares the ring with the ideal
+    one."""
 
     def __init__(self, world: JudgedRing) -> None:
         self._world = world
         self._states: dict[Member, Neighbours] = {}
         self._principals: frozenset[Member] = frozenset()
         self._changes = 0
-        self.checks = 0  # of the whole ring
+        self.checks = 0  # number of whole-ring checks
         self.false_deaths: list[FalseDeath] = []
         self.grace_checked = True
 
     def settled(self, rings: Collection[RingMember]) -> None:
-        """These members are in the ring without having joined it."""
+        """Register members that were placed directly into the ring, without joining."""
         if self._world.settings.accurate:
             self._states.update((ring.me, neighbours_snapshot(ring)) for ring in rings)
             self._raise(self._ring_flaws())
 
     def stepped(self, process: JudgedMember, message: object) -> None:
-        """A step of ``process`` has ended, which handled ``message``.
+        """Check the invariants after ``process`` has completed a step that handled ``message``.
 
         Raises:
-            Violation: an invariant is broken.
+            Violation: an invariant is violated.
         """
         ring = process.ring
         if not self._world.settings.accurate or not (process.up and ring.joined):
@@ -137,10 +142,12 @@ class RingJudge:
         return wrong
 
     def check_view(self, process: JudgedMember) -> None:
-        """At the start of a process's round: check its beliefs about each member, in a small ring.
+        """Check that a process's membership view has not regressed since its previous round.
+
+        The check is skipped in large rings.
 
         Raises:
-            Violation: F2, the process believes a refuted sighting again.
+            Violation: the process has accepted a sighting that was already refuted (F2).
         """
         if len(self._world.addresses) > SMALL_MEMBERS:
             return
@@ -155,10 +162,10 @@ class RingJudge:
             process.believed[address] = rank
 
     def judged_dead(self, process: JudgedMember, member: Member) -> None:
-        """The process's detector has declared the member dead.
+        """Record that the process's failure detector has declared ``member`` dead.
 
         Raises:
-            Violation: F1, this is too soon after the process's own pause.
+            Violation: the verdict came too soon after the process's own pause (F1).
         """
         rounds = process.rounds - process.rounds_at_pause
         if self.grace_checked and rounds <= GRACE_ROUNDS:
@@ -170,7 +177,7 @@ class RingJudge:
             )
 
     def may_lose(self, process: JudgedMember) -> bool:
-        """Whether the protocol must survive the end of this process now."""
+        """Return whether the protocol's assumptions would still hold if this process exited now."""
         victim = process.ring.me
         if not process.ring.joined:
             return True
@@ -183,7 +190,7 @@ class RingJudge:
         return bool(rest) and spared and bool(principals(rest))
 
     def _lists_in_flight(self) -> list[tuple[Member, tuple[Member, ...]]]:
-        """The lists that askers would have after taking over the answers on their way."""
+        """Return the successor lists that members would get from the responses now in transit."""
         length_max = self._world.settings.successors_max
         return [
             (asker, (view.member, *view.successors)[:length_max])
@@ -191,13 +198,16 @@ class RingJudge:
         ]
 
     def lost(self, process: JudgedMember) -> None:
-        """The process crashed or left."""
+        """Record that the process has crashed or left the ring."""
         self._states.pop(process.ring.me, None)
         self._principals = self._principals - {process.ring.me}
 
     def after_quiet(self) -> list[str]:
-        """The first differences from an ideal ring, and the first false verdicts, over all
-        processes that are up."""
+        """Describe the first few problems that must not remain once the faults have stopped.
+
+        These are the live processes' false beliefs or, if there are none, the differences from an
+        ideal ring.
+        """
         processes = list(self._world.processes())
         circle = self.circle()
         wrong = list(islice(self._false_beliefs(processes, circle), FLAWS_LISTED_MAX))
@@ -209,7 +219,7 @@ class RingJudge:
         )
 
     def _false_beliefs(self, processes: Collection[JudgedMember], circle: Circle) -> Iterator[str]:
-        """The false beliefs of processes."""
+        """Describe processes that are not serving, or whose view of their peers is wrong."""
         yield from (f"{p.ring.me} has not joined" for p in processes if not p.ring.joined)
         yield from (f"{p.ring.me} is cut off" for p in processes if p.ring.cut_off)
         for process in processes:
@@ -220,7 +230,8 @@ class RingJudge:
             yield from _view_flaws(ring, circle)
 
     def wrong_fingers(self) -> list[str]:
-        """The first members of an ideal ring whose fingers are wrong."""
+        """Describe the first few members whose finger tables differ from those of the ideal
+        ring."""
         circle = self.circle()
         wrong = (
             f"the fingers of {process.ring.me} are not right"
@@ -231,20 +242,21 @@ class RingJudge:
         return list(islice(wrong, FLAWS_LISTED_MAX))
 
     def is_ideal(self) -> bool:
-        """Whether everything is as it must be after quiet."""
+        """Return whether the ring is ideal, and no live process has a false belief about a peer."""
         return not self.after_quiet()
 
     def ideal_among_serving(self) -> bool:
-        """Whether the members that serve are one ideal ring; others can be up or cut off."""
+        """Return whether the serving members form one ideal ring, ignoring all other processes."""
         serving = [neighbours_snapshot(p.ring) for p in self._world.processes() if p.ring.serves]
         return not compare_with_ideal(index_by_member(serving), self._world.settings.successors_max)
 
     def has_right_neighbours(self) -> bool:
-        """Whether every member has the right predecessor and first successor."""
+        """Return whether every member has the correct predecessor and first successor."""
         return self.has_closed_over(None)
 
     def has_closed_over(self, member: Member | None) -> bool:
-        """Whether all others have the right neighbours without this member."""
+        """Return whether all other members have the correct neighbours for a ring without
+        ``member``."""
         near = [
             Neighbours(place.member, place.predecessor, place.successors[:1])
             for place in self.ring().values()
@@ -253,15 +265,15 @@ class RingJudge:
         return not compare_with_ideal(index_by_member(near), 1)
 
     def number_of_rings(self) -> int:
-        """The number of cycles of best successors."""
+        """Return the number of cycles that the members' first live successors form."""
         return len(find_cycles(self.ring()))
 
     def circle(self) -> Circle:
-        """All processes that are up and joined, in ring order."""
+        """Return the members that are up and have joined, in ring order."""
         return Circle(p.ring.me for p in self._world.processes() if p.ring.joined)
 
     def ring(self) -> RingStates:
-        """The places of all processes that are up and joined."""
+        """Return the predecessor and successors of each member that is up and has joined."""
         return index_by_member(
             [neighbours_snapshot(p.ring) for p in self._world.processes() if p.ring.joined]
         )
@@ -272,7 +284,7 @@ class RingJudge:
 
 
 def _view_flaws(ring: RingMember, circle: Circle) -> list[str]:
-    """The members that the view misses, and the gone ones that it still has, unless it is full."""
+    """Describe the missing and the stale members in a membership view, unless the view is full."""
     view = ring.acquaintances.members
     if view.is_full or ring.alone or view.living() == circle.behind(ring.me):
         return []
@@ -291,8 +303,10 @@ def _fingers_are_right(ring: RingMember, circle: Circle) -> bool:
 
 
 def has_live_successor(owner: Member, chain: Collection[Member], ring: RingStates) -> bool:
-    """Whether the list would name another live member if ``owner`` took it over. A member that is
-    alone has the list (owner,), which also counts."""
+    """Return whether the successor list ``chain`` contains a live member other than ``owner``.
+
+    The list ``(owner,)`` of a member that is alone also counts.
+    """
     if tuple(chain) == (owner,):
         return True
     return any(member in ring and member != owner for member in chain)
@@ -307,7 +321,10 @@ def _newcomer(member: Member) -> Neighbours:
 
 
 def _sources(message: object, before: Neighbours | None) -> set[Member]:
-    """The members that a message lets a step point at: its sender; when joining, also its list."""
+    """Return the members that a step is allowed to adopt as neighbours because of this message.
+
+    These are the message's sender and, during a join, the members of the sender's successor list.
+    """
     if isinstance(message, Notify):
         return {message.member}
     if isinstance(message, Neighbours):
@@ -322,7 +339,7 @@ def neighbours_snapshot(member: RingMember) -> Neighbours:
 def lost_principals(
     before: frozenset[Member], after: frozenset[Member], ring: RingStates
 ) -> list[str]:
-    """R5, over one step; ``ring`` is the state after it."""
+    """Describe the live members that a step has stopped being principals (R5)."""
     return [
         f"R5: {member} lives but is no principal any more"
         for member in sorted(before - after)
@@ -333,8 +350,11 @@ def lost_principals(
 def unverified_pointers(
     before: Neighbours, after: Neighbours, answered: Collection[Member]
 ) -> list[str]:
-    """R6, over one step of one member: its first successor and its predecessor are unchanged, were
-    next in the list, or just sent it a message."""
+    """Describe the violations of R6 in one step of one member.
+
+    The member's first successor and predecessor must each be unchanged, come from its previous
+    successor list, or be among the members ``answered`` that it has just heard from.
+    """
     founded = {before.member, *before.successors, *answered}
     wrong = []
     if after.successors and after.successors[0] not in founded:

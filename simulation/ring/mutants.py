@@ -1,7 +1,7 @@
-"""Run the protocol without one of its rules.
+"""Mutants of the ring protocol, each of which omits one rule.
 
-A checker that finds no errors proves nothing. For each of these mutants, the tests show that it
-finds one.
+A judge that never reports a violation proves nothing, so the tests use these mutants to show that
+the judge detects bugs.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ from map_reduce.messages.identifiers import Member, between
 
 
 class UntruncatedLists(RingMember):
-    """Lists continue past their owner, like the fixed-length lists of the published protocol."""
+    """A mutant whose successor list wraps past its owner, as in the published protocol."""
 
     def _list_from(self, head: Member, rest: Sequence[Member]) -> tuple[Member, ...]:
         return (head, *rest)[: self._successors_max]
 
 
 class AdoptsUnasked(RingMember):
-    """The successor's predecessor is adopted without a request, as first published (2001)."""
+    """A mutant that adopts its successor's predecessor without querying it, as published in
+    2001."""
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
         self.successors = self._list_from(nearer, self.successors)
@@ -34,7 +35,7 @@ class AdoptsUnasked(RingMember):
 
 
 class KeepsDeadPredecessor(RingMember):
-    """A notifier that is farther away never replaces a dead predecessor."""
+    """A mutant that never replaces a dead predecessor with a more distant notifier."""
 
     def _rectify(self, notifier: Member) -> Message:
         if self.predecessor is None or between(
@@ -45,7 +46,7 @@ class KeepsDeadPredecessor(RingMember):
 
 
 class DeadAfterOneFailure(RingMember):
-    """One failed request counts as a death."""
+    """A mutant that considers a peer dead after a single failed request."""
 
     def believed_dead(self, member: Member) -> bool:
         return member in self._failed or super().believed_dead(member)
@@ -63,14 +64,14 @@ class DeadAfterOneFailure(RingMember):
 
 
 class NoViewCandidates(RingMember):
-    """No candidates from the view."""
+    """A mutant that never takes successor candidates from its membership view."""
 
     def _candidate(self) -> Member | None:
         return None
 
 
 class NeverBusy(RingMember):
-    """Unfinished lists are sent to others."""
+    """A mutant that sends its successor list to peers even while it is updating that list."""
 
     def handle(self, message: Message, sender: Member | None = None) -> Message | None:
         stabilizing = self._stabilizing
@@ -81,7 +82,7 @@ class NeverBusy(RingMember):
 
 
 class UnconfirmedDeaths(RingMember):
-    """Deaths need no confirmation, and the reports of others are ignored."""
+    """A mutant that declares peers dead without querying other members for confirmation."""
 
     def _inquire(self) -> Procedure[None]:
         yield from ()
@@ -94,14 +95,14 @@ class UnconfirmedDeaths(RingMember):
 
 
 class NoGraceAfterPause(RingMember):
-    """A member judges by the silence during its own pause."""
+    """A mutant that counts the time of its own pause as silence of its peers."""
 
     def __init__(self, me: Member, *, now_s: Callable[[], float], **rest: Any) -> None:
         super().__init__(me, now_s=now_s, **(rest | {"pause_s_max": math.inf}))
 
 
 class NeverRefutes(RingMember):
-    """Reports of a death are never refuted."""
+    """A mutant that never refutes a false report of a death."""
 
     def heard_from(self, member: Member) -> None:
         self.detector.note_alive(member)
@@ -115,7 +116,7 @@ class NeverRefutes(RingMember):
 
 
 class IgnoresVersions(RingMember):
-    """The latest sighting counts, whatever its incarnation and version."""
+    """A mutant that believes the last sighting received, whatever its incarnation and version."""
 
     def _merge(self, sightings: Iterable[Sighting], *, news: bool) -> None:
         view = self.acquaintances.members
@@ -128,7 +129,7 @@ class IgnoresVersions(RingMember):
 
 
 class NoGossip(RingMember):
-    """Members do not gossip."""
+    """A mutant that does not gossip."""
 
     def _gossip(self) -> Procedure[None]:
         yield from ()

@@ -1,4 +1,4 @@
-"""Draw the outside events of a simulated ring, and define its settings."""
+"""The settings of a ring simulation, and the generation of its workload and faults."""
 
 from __future__ import annotations
 
@@ -9,19 +9,26 @@ from map_reduce.testing.virtual_cluster.plan import EventPlan, PlanEvent
 from map_reduce.testing.virtual_cluster.world import SECOND_US, RandomStream
 
 SEED_ADDRESSES = 3
-"""Addresses that a joining node knows."""
+"""Number of random seed addresses that are drawn for a joining node."""
 
 
 class RingActKind:
-    """Kinds of acts. Nodes are numbers; the comments say what the ``nodes`` of an act mean."""
+    """Kinds of plan events for a ring. The comments give each event's ``nodes``, as node
+    numbers."""
 
-    CREATE = "create"  # (node,) begins the ring
-    SETTLE = "settle"  # (count,): this many nodes, from 0 on, are an ideal ring already
-    JOIN = "join"  # (node, seed, …) starts and joins; after a crash, as a new incarnation
-    LOOKUP = "lookup"  # (first asked, number of the key)
-    CRASH = "crash"  # (node,)
-    LEAVE = "leave"  # (node,) leaves in order
-    # and those of any world (``simulation/network.py``):
+    # (node,): the node creates the ring.
+    CREATE = "create"
+    # (count,): the first ``count`` nodes start as an ideal ring.
+    SETTLE = "settle"
+    # (node, seed, …): the node starts and joins. After a crash, it is a new incarnation.
+    JOIN = "join"
+    # (node, key number): a client looks up the key, starting at the node.
+    LOOKUP = "lookup"
+    # (node,): the node crashes.
+    CRASH = "crash"
+    # (node,): the node leaves gracefully.
+    LEAVE = "leave"
+    # The remaining kinds apply to any world. See ``simulation/network.py``.
     PAUSE = "pause"
     DEAFEN = "deafen"
     SPLIT = "split"
@@ -30,7 +37,7 @@ class RingActKind:
 
 @dataclass(frozen=True)
 class RingPlan(EventPlan):
-    """Acts in the order of time, and the time after which no more outside events happen."""
+    """The events of a ring simulation in chronological order, and the time when they are over."""
 
     acts: tuple[PlanEvent, ...]
     quiet_from_us: int
@@ -38,15 +45,17 @@ class RingPlan(EventPlan):
 
 @dataclass(frozen=True)
 class RingRunSettings:
-    """One simulated ring.
+    """Settings of one ring simulation.
 
-    ``accurate``: the failure detectors are oracles, crashes leave what the protocol needs, and the
-    invariants are checked after every step. Otherwise, the production detector judges by timeouts,
-    all faults can happen, and the ring must be ideal again after quiet.
-
-    ``placed``: this many members are an ideal ring when the run begins; the others join.
-    ``view_max``: members in each membership view; large rings need much memory for them.
-    ``drift_ppm_max``: the largest error of a node's clock rate.
+    Attributes:
+        placed: the number of members that start as an ideal ring. The others join during the run.
+        view_max: the maximum size of each membership view. Views dominate the memory of large
+            rings.
+        accurate: if true, the failure detectors are oracles, crashes respect the protocol's
+            assumptions, and the invariants are checked after every step. Otherwise the production
+            detector uses timeouts, any fault can occur, and the ring must become ideal again once
+            the faults have stopped.
+        drift_ppm_max: the maximum error of a node's clock rate, in parts per million.
     """
 
     seed: int
@@ -66,8 +75,11 @@ class RingRunSettings:
 
     @classmethod
     def thousand_members(cls, seed: int) -> RingRunSettings:
-        """A large ring, most of which exists when the run begins. Of four seeds, two have views
-        that hold the whole ring, and two need fingers; one of each two has exact detectors."""
+        """Return the settings for a ring of 1,000 members, most of which start in the ring.
+
+        For even seeds the views hold the whole ring, and for odd seeds lookups need fingers. Half
+        of the seeds in each group use accurate detectors.
+        """
         return cls(
             seed,
             members=1000,
@@ -80,7 +92,7 @@ class RingRunSettings:
         )
 
     def flags(self) -> str:
-        """The flags for the command line."""
+        """Return the command-line flags that reproduce these settings."""
         accurate = " --accurate" if self.accurate else ""
         placed = f" --placed {self.placed}" if self.placed else ""
         view = f" --view {self.view_max}" if self.view_max != MEMBERS_MAX else ""
@@ -101,14 +113,18 @@ WEIGHTED_FAULTS = (
 
 
 def draw_plan(settings: RingRunSettings) -> RingPlan:
-    """The workload and faults of a seed. Half of the nodes that end return, as new incarnations."""
+    """Generate the workload and faults. Half of the nodes that exit rejoin as new incarnations."""
     acts = sorted(_draw_workload(settings) + _draw_faults(settings), key=lambda act: act.at_us)
     ends_us = [act.at_us + act.duration_us for act in acts]
     return RingPlan(tuple(acts), max([settings.seconds * SECOND_US, *ends_us]))
 
 
 def _draw_workload(settings: RingRunSettings) -> list[PlanEvent]:
-    """Node 0 begins, or some nodes exist already. The others join one by one, or all at once."""
+    """Generate joins and lookups.
+
+    Either node 0 creates the ring, or some nodes start as an ideal ring. The other nodes join one
+    by one, or simultaneously.
+    """
     draws = RandomStream(settings.seed, "workload")
     placed = settings.placed
     acts = [

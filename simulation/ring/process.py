@@ -1,4 +1,4 @@
-"""Simulate one node: do the runtime's work in virtual time."""
+"""A simulated node that joins a ring and runs its maintenance loop in virtual time."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ JOIN_RETRY_US = 300_000
 
 
 class MemberWorld(World, ABC):
-    """The world as a member's process needs it; ``world.py`` implements it.
+    """Interface of the world in which a :class:`MemberProcess` runs. ``world.py`` implements it.
 
-    This is not a Protocol, because a :class:`Host` must live in a :class:`World`.
+    This is not a Protocol, because a :class:`Host` requires a :class:`World`.
     """
 
     settings: RingRunSettings
@@ -40,15 +40,15 @@ class MemberWorld(World, ABC):
 
     @abstractmethod
     def is_up(self, member: Member) -> bool:
-        """Whether this incarnation is up and has not left."""
+        """Return whether this incarnation is up and has not left the ring."""
 
     @abstractmethod
     def trace_state(self, process: MemberProcess) -> None:
-        """Add a line to the trace if the member's place has changed."""
+        """Add a line to the trace if the member's neighbours or status have changed."""
 
 
 class MemberProcess(Host):
-    """One incarnation of a node."""
+    """One incarnation of a simulated node that is a ring member."""
 
     world: MemberWorld
 
@@ -71,12 +71,16 @@ class MemberProcess(Host):
             pause_s_max=longest_s,
             detector=detector,
         )
-        self._pause_us_noticed = int(1.05 * longest_s * SECOND_US)  # even by a slow clock
-        self.rounds_at_pause = -100  # at the end of the last pause that it must notice
+        # The member must notice any pause longer than this. The margin allows for a slow clock.
+        self._pause_us_noticed = int(1.05 * longest_s * SECOND_US)
+        # The round count at the end of the last pause that the member must have noticed.
+        self.rounds_at_pause = -100
         self.ring.on_death = lambda member: world.judge.judged_dead(self, member)
         self.rounds = 0
-        self.believed: dict[Address, tuple[int, int, bool]] = {}  # for the judge
-        self.traced_state = ""  # its place in the last trace line
+        # The judge stores the latest sighting of each address here, to check F2.
+        self.believed: dict[Address, tuple[int, int, bool]] = {}
+        # The member's state as it last appeared in the trace.
+        self.traced_state = ""
         self.seeds: tuple[Address, ...] = ()
 
     def handle(
@@ -87,7 +91,7 @@ class MemberProcess(Host):
         return self.ring.handle(message, sender)
 
     def _clock(self, number: int) -> Callable[[], float]:
-        """Seconds on the node's own clock, which has its own start and rate."""
+        """Return the node's local clock in seconds, which has a random offset and drift."""
         settings = self.world.settings
         draws = RandomStream(settings.seed, f"clock {number}")
         began_us = draws.below(1000 * SECOND_US)
@@ -102,13 +106,13 @@ class MemberProcess(Host):
         self.world.resume(self, self._maintain())
 
     def start_rounds(self) -> None:
-        """Begin the rounds of a settled member, at a random time."""
+        """Start the maintenance loop of a pre-placed member, after a random delay."""
         self.stepped(None)
         delay_us = self._draws.below(self.world.settings.interval_us)
         self.world.at(delay_us, self, self.world.resume, self, self._maintain())
 
     def join(self, seeds: Sequence[Address]) -> None:
-        """Join; retry until it works."""
+        """Start joining the ring through ``seeds``, and retry until the join succeeds."""
         self.seeds = tuple(seeds)
         self.world.resume(self, self._join())
 
@@ -132,7 +136,8 @@ class MemberProcess(Host):
         self.run(self.ring.leave(), lambda _, __: self.left())
 
     def left(self) -> None:
-        """The process has told its neighbours, and ends."""
+        """Exit the process. Called after the member has notified its neighbours that it is
+        leaving."""
         self.up = False
 
     def stepped(self, message: object) -> None:
@@ -141,7 +146,7 @@ class MemberProcess(Host):
         self.world.judge.stepped(self, message)
 
     def _maintain(self) -> VirtualProcess[None]:
-        """Run round after round while the node is in the ring. A failed round changes nothing."""
+        """Run maintenance rounds while the node is in the ring, ignoring rounds that fail."""
         while self.ring.joined:
             self.rounds += 1
             self.world.judge.check_view(self)
@@ -150,5 +155,5 @@ class MemberProcess(Host):
             yield self._pause(int(self.ring.pause_s(self.world.settings.interval_us)))
 
     def _pause(self, interval_us: int) -> Sleep:
-        """Sleep for about this time."""
+        """Return a sleep effect for ``interval_us``, with ±20 % jitter."""
         return Sleep(self._draws.within(interval_us * 4 // 5, interval_us * 6 // 5) / SECOND_US)

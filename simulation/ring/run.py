@@ -1,4 +1,4 @@
-"""Carry out and judge a plan."""
+"""Runs a plan of the ring simulator, and checks the outcome."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def run_plan(
 
 
 def perform_act(world: RingWorld, act: PlanEvent, lookups: Counter[str] | None = None) -> None:
-    """Carry out an act if possible. ``lookups`` counts the outcomes of its lookup."""
+    """Apply a plan event if possible. The outcome of a lookup event is counted in ``lookups``."""
     if act.kind != RingActKind.LOOKUP:
         world.trace.note(world.now_us, ACTED, *(*act.nodes, 0, 0)[:2])
         nodes = act.nodes if act.kind != RingActKind.SETTLE else ()
@@ -101,10 +101,13 @@ def _start_lookup(world: RingWorld, first: int, key: int, lookup_counts: Counter
 
 
 def _await_ideal(world: RingWorld, outcome: Verdict) -> bool:
-    """After the last event, the ring must soon be ideal, or refuse to serve. Return whether it is
-    ideal."""
+    """Wait for the ring to become ideal after the last event, and return whether it did.
+
+    The only acceptable alternative is that at most one member remains, and it refuses to serve.
+    """
     for process in world.processes():
-        process.seeds = tuple(world.addresses)  # the operator makes sure that one is up
+        # Give each node all addresses as seeds, as an operator would ensure that some seed is up.
+        process.seeds = tuple(world.addresses)
     for waited_s in range(0, world.settings.quiet_s_max, QUIET_STEP_S):
         outcome.work["seconds of quiet until the ring was ideal"] = waited_s
         if not (wrong := world.judge.after_quiet() or world.judge.wrong_fingers()):
@@ -119,7 +122,7 @@ def _await_ideal(world: RingWorld, outcome: Verdict) -> bool:
 
 
 def _look_up(world: RingWorld, outcome: Verdict) -> None:
-    """In the ideal ring, every lookup must find the true owner."""
+    """Check that lookups in the ideal ring find the true owner."""
     lookup_counts: Counter[str] = Counter()
     numbers = [process.number for process in world.processes()]
     for key in range(FINAL_LOOKUPS if numbers else 0):

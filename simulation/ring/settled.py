@@ -1,11 +1,12 @@
-"""Create a ring in its state after a long quiet time, without simulating the way there.
+"""Builds a ring directly in its converged state, without simulating the joins.
 
-If ten thousand members joined one after the other, that would take hours of virtual time, and
-measurements begin only after it. So lists, predecessors, views and fingers are set to the
-protocol's final values; the production table of fingers asks for one start after another and gets
-each owner. Then every member runs the production's stabilize twice, which adds all other knowledge.
+Joining ten thousand members one by one would take hours of virtual time before a measurement could
+start. Instead, successor lists, predecessors, views and fingers are set to the values that the
+protocol converges to. The production finger table is filled by giving it the owner of each start
+that it requests. Every member then runs the production ``stabilize`` twice, which fills in the rest
+of its state.
 
-``tests/simulation/test_settled_ring.py`` compares both ways.
+``tests/simulation/test_settled_ring.py`` compares the result with a ring that was built by joins.
 """
 
 from __future__ import annotations
@@ -22,39 +23,40 @@ from map_reduce.messages import Message
 from map_reduce.messages.identifiers import Address, Identifier, Member
 
 ROUNDS = 2
-"""Rounds of stabilize; the second changes nothing."""
+"""Number of stabilization rounds after building a ring. The second round changes nothing."""
 
 
 class Circle:
-    """Members in ring order, and the owner of each place."""
+    """A set of members sorted in ring order, which can find the true owner of any identifier."""
 
     def __init__(self, members: Iterable[Member]) -> None:
         self.members = sorted(members, key=lambda m: m.identifier)
         self._places = [m.identifier for m in self.members]
 
     def owner(self, target: Identifier) -> Member:
-        """The first member at or behind the target."""
+        """Return the first member at or after the target, clockwise."""
         return self.members[self.place_of(target)]
 
     def place_of(self, target: Identifier) -> int:
-        """The index of the owner in ring order."""
+        """Return the index of the target's owner in ``members``."""
         return bisect_left(self._places, target) % len(self.members)
 
     def behind(self, member: Member) -> tuple[Member, ...]:
-        """All other members, clockwise from this one; all members if it is not one of them."""
+        """Return the other members clockwise from ``member``, or all of them if it is not
+        included."""
         place = self.place_of(member.identifier) if self.members else 0
         others = (*self.members[place + 1 :], *self.members[:place])
         return others if self.members[place : place + 1] == [member] else tuple(self.members)
 
     def from_place(self, place: int, number: int) -> tuple[Member, ...]:
-        """Up to ``number`` members clockwise from a place, each once."""
+        """Return up to ``number`` distinct members, clockwise from the index ``place``."""
         end = place + min(number, len(self.members))
         members = self.members[place:end]
         return (*members, *self.members[: end - place - len(members)])
 
 
 def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
-    """Make members that are in no ring yet one ideal ring."""
+    """Arrange members that have not joined any ring into one ideal ring."""
     circle = Circle(ring.me for ring in rings)
     by_address = {ring.me.address: ring for ring in rings}
     for ring in rings:
@@ -77,15 +79,17 @@ def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
 
 
 def has_fingers(ring: RingMember, successors_max: int) -> bool:
-    """Whether a member needs fingers after a long quiet time. As in fix_finger, it needs none if
-    the list or the view holds the whole ring."""
+    """Return whether a member of a converged ring needs fingers.
+
+    As in ``fix_finger``, it needs none if its successor list or its view holds the whole ring.
+    """
     if ring.alone or len(ring.successors) < successors_max:
         return False
     return ring.acquaintances.members.is_full
 
 
 def fill_fingers(fingers: FingerTable, last_successor: Member, circle: Circle) -> None:
-    """Set all fingers to their right values."""
+    """Point each finger beyond the successor list at the true owner of its start."""
     covered = last_successor.identifier
     while (start := fingers.next_start(covered)) is not None:
         fingers.found(start, circle.owner(start))
@@ -94,7 +98,7 @@ def fill_fingers(fingers: FingerTable, last_successor: Member, circle: Circle) -
 def direct_transport(
     rings: Mapping[Address, RingMember], sender: Member | None = None
 ) -> Callable[[Ask], Message]:
-    """Answer each Ask at once from ``rings``; no other member is up."""
+    """Return a synchronous transport to the members in ``rings``. All other addresses are down."""
 
     def ask(request: Ask) -> Message:
         ring = rings.get(request.address)

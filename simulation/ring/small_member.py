@@ -1,8 +1,8 @@
-"""Represent a member of a small ring as a value, for the exploration.
+"""Represents a ring member as an immutable value, for the model checker in ``explore.py``.
 
-A generator cannot be copied. So a running stabilize is kept as the state at its start and all later
-events of the member, and is run again from there when needed. Two members are equal if their
-places, views and all live variables of their generators are.
+A generator cannot be copied. A running ``stabilize`` is therefore stored as the member's state at
+its start plus all later events, and is replayed when needed. Two members are equal if they have the
+same neighbours, the same view, and the same live variables in their generators.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ NOBODY: frozenset[Member] = frozenset()
 
 
 class TimeoutDetector(PerfectDetector):
-    """A failure detector that learns of a death only by an unanswered request.
+    """A failure detector that learns of a death only when a request gets no response.
 
-    In a small ring, only dead members do not answer, so it is never wrong, but can know it late:
-    exactly what the published proof assumes of a timeout.
+    In the model, only dead members fail to respond, so this detector can be late but is never
+    wrong. The published proof assumes exactly this of a timeout.
     """
 
     def __init__(self) -> None:
@@ -43,9 +43,9 @@ class TimeoutDetector(PerfectDetector):
 
 @dataclass(frozen=True)
 class MemberEvent:
-    """An event of a member, the members that were dead then, and those wrongly thought dead."""
+    """An event at a member, with the peers that were dead or wrongly believed dead at that time."""
 
-    kind: str  # begin, reply, handle, ping
+    kind: str  # "begin", "reply", "handle" or "ping"
     message: Message | None
     dead: frozenset[Member]
     doubted: frozenset[Member] = NOBODY
@@ -53,31 +53,39 @@ class MemberEvent:
 
 @dataclass(frozen=True)
 class MemberValue:
-    """One live member: its place when its stabilize began (or now), and all events since."""
+    """An immutable snapshot of a live member.
+
+    It holds the member's state at the start of its running ``stabilize`` (or the current state if
+    none is running), and a log of all events since then.
+    """
 
     predecessor: Member
     successors: tuple[Member, ...]
     view: tuple[Member, ...]
     now: Neighbours
     log: tuple[MemberEvent, ...] = ()
-    ask: Ask | None = None  # the current request
-    frames: tuple[Any, ...] = ()  # the current view, and the live variables of the generator
-    knew: frozenset[Member] = NOBODY  # the deaths that it knew when its stabilize began
-    knows: frozenset[Member] = NOBODY  # the deaths that it knows now; both only if by asking
+    # The request for which ``stabilize`` is waiting.
+    ask: Ask | None = None
+    # The current view, followed by the live variables of the running generators.
+    frames: tuple[Any, ...] = ()
+    # The deaths that the member knew of when ``stabilize`` started, and those that it knows of now.
+    # Both are empty unless the member uses a ``TimeoutDetector``.
+    knew: frozenset[Member] = NOBODY
+    knows: frozenset[Member] = NOBODY
 
     def key(self) -> str:
-        """Equal for members that will act in the same way."""
+        """Return a key that is equal for members whose future behaviour is the same."""
         view = self.view if not self.log else None
         return repr((self.now, view, self.frames, sorted(self.knows)))
 
 
 class MemberReplayer:
-    """Turns values into members, and members into values.
+    """Converts between :class:`MemberValue` snapshots and live ``RingMember`` objects.
 
     Args:
-        kind: the class of the members; a mutant to remove a rule.
-        by_asking: members learn of deaths by asking (:class:`TimeoutDetector`). Otherwise they know
-            them.
+        kind: the member class, which can be a mutant.
+        by_asking: whether members learn of deaths through failed requests
+            (:class:`TimeoutDetector`). Otherwise they know of them immediately.
     """
 
     def __init__(
@@ -91,7 +99,7 @@ class MemberReplayer:
     def new(
         self, me: Member, dead: frozenset[Member], knows: frozenset[Member] = NOBODY
     ) -> RingMember:
-        """A member that is in no ring yet."""
+        """Create a member that has not joined a ring yet."""
         self._dead = dead
         asking = TimeoutDetector()
         asking.silent.update(knows)
@@ -105,14 +113,15 @@ class MemberReplayer:
     def answer(
         self, local: MemberValue, message: Message, dead: frozenset[Member]
     ) -> Message | None:
-        """The member's answer to a request that changes nothing."""
+        """Return the member's response to a read-only request."""
         member, stabilize = self._rerun(local, dead)
         reply = member.handle(message)
-        del stabilize  # not earlier: an unreferenced generator ends and is not busy
+        # Keep the generator alive until here. Once it is collected, the member is no longer busy.
+        del stabilize
         return reply
 
     def after(self, local: MemberValue, event: MemberEvent) -> MemberValue:
-        """The member after one more event."""
+        """Return the member's snapshot after applying one more event."""
         member, stabilize = self._rerun(local, event.dead)
         self._dead = event.dead | event.doubted
         stabilize, ask = _apply_event(member, stabilize, event)
@@ -147,7 +156,7 @@ class MemberReplayer:
 
 
 def at_rest(member: RingMember) -> MemberValue:
-    """A joined member without a running stabilize."""
+    """Return the snapshot of a joined member that is not running ``stabilize``."""
     now = neighbours_snapshot(member)
     knows = _known_deaths(member)
     assert now.predecessor is not None
@@ -166,7 +175,8 @@ def _known_deaths(member: RingMember) -> frozenset[Member]:
 def _apply_event(
     member: RingMember, stabilize: Stabilize | None, event: MemberEvent
 ) -> tuple[Stabilize | None, Ask | None]:
-    """Apply an event; return the stabilize if it still runs, and its next request, if any."""
+    """Apply an event, and return the running ``stabilize`` and its new request. Each can be
+    None."""
     try:
         if event.kind == "handle":
             assert event.message is not None
@@ -188,7 +198,7 @@ def _apply_event(
 
 
 def _frames(generator: Any) -> tuple[Any, ...]:
-    """The positions of a generator and of those that it delegates to, and their variables."""
+    """Return the instruction offset and local variables of each frame in a ``yield from`` chain."""
     frames = []
     while generator is not None:
         frame = generator.gi_frame

@@ -1,22 +1,22 @@
-"""Find all next steps in a small ring, with the production procedures.
+"""The transition system of a small ring, computed with the production procedures.
 
-The state of a ring has an int for each member: the number of its value (``small_member.py``) and of
-an answer on its way, or a mark that it is dead or was never in the ring. Few values make up a great
-many rings, so the production code's result for a value is computed once and then looked up.
+A ring's state has one integer per member. It identifies the member's snapshot (``small_member.py``)
+and any response in transit to it, or marks the member as dead or not yet joined. A few snapshots
+combine into a great many states, so the production code's result for each snapshot is memoized.
 
-From each state, every possible next step is taken:
+From each state, all of the following steps are explored:
 
-- a member at rest begins to stabilize, up to the first answer;
-- a running stabilize gets its next answer and continues to the next request;
-- a member that was never in the ring joins (a join is one step, because its last request decides);
-- a member crashes, if the assumptions of the published proof allow it (see ``judge.py``);
-- with ``by_asking``: a member pings its dead predecessor and learns of its death; otherwise all
-  deaths are known at once;
-- with ``wrong_drops``: a member takes its live successor for dead, once, and drops it, or takes its
-  live predecessor for dead when it is notified.
+- An idle member starts to stabilize, and runs until it has handled the first response.
+- A running ``stabilize`` receives its next response, and continues until its next request.
+- A new member joins. This is a single step, because only the join's last request matters.
+- A member crashes, if the assumptions of the published proof allow it (see ``judge.py``).
+- With ``by_asking``, a member pings its dead predecessor and learns of its death. Otherwise, all
+  deaths are known immediately.
+- With ``wrong_drops``, a member briefly believes a live neighbour to be dead. It either drops its
+  successor, or disregards its predecessor when it receives a notification.
 
-A request, its answer and the reaction are one step, as in the published model. With
-``late_replies``, the answer is one step and its arrival another.
+As in the published model, a request, its response and the reaction to it form one step. With
+``late_replies``, sending and receiving the response are separate steps.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from simulation.ring.judge import has_live_successor
 from simulation.ring.small_member import MemberEvent, MemberReplayer, MemberValue, at_rest
 
 SmallState = tuple[int, ...]
-"""A state of a small ring: for each member OUTSIDE, DEAD, or the number of its ``_Live``."""
+"""A small ring's state. For each member, it has OUTSIDE, DEAD, or the id of a ``_Live``."""
 
 OUTSIDE = -1
 DEAD = -2
@@ -53,7 +53,7 @@ HEALING_ROUNDS_MAX = 48
 
 
 class SmallRingStep(IntEnum):
-    """The action of a member in one step."""
+    """The action that a member takes in one step of the model."""
 
     BEGINS = 0
     DROPS_WRONGLY = 1
@@ -75,13 +75,13 @@ STEP_DESCRIPTIONS = {
 }
 
 Label = tuple[SmallRingStep, int]
-"""The action, and the member that takes it."""
+"""A transition's label: the action, and the index of the member that takes it."""
 
 T = TypeVar("T")
 
 
 class _InternTable(Generic[T]):
-    """Numbers for values; equal keys have equal numbers."""
+    """Assigns consecutive integer ids to values. Equal keys get the same id."""
 
     def __init__(self) -> None:
         self.values: list[T] = []
@@ -96,29 +96,29 @@ class _InternTable(Generic[T]):
 
 @dataclass(frozen=True)
 class _Live:
-    """A member, and the number of the answer on its way to it (-1: none)."""
+    """The state of a live member in the model, mostly as ids in the intern tables."""
 
-    local: int
-    place: int  # the number of its current place
-    view: int  # the number of its current view
-    knows: int  # the number of the set of deaths that it knows
-    asks: int  # the member that it asks; -1 if at rest
-    notifies: bool
-    has_choice: bool  # whether its list has a second entry
-    reply: int = -1
+    local: int  # id of the member's snapshot
+    place: int  # id of its current predecessor and successors
+    view: int  # id of its current membership view
+    knows: int  # id of the set of deaths that it knows of
+    asks: int  # index of the member that it is querying, or -1 if it is idle
+    notifies: bool  # whether its pending request is a Notify
+    has_choice: bool  # whether its successor list has a second entry
+    reply: int = -1  # id of the response in transit to it, or -1
 
 
 @dataclass(frozen=True)
 class _Unanswered:
-    """Replaces a reply: the asked member is dead, or has no answer."""
+    """Placeholder for the reply of a member that is dead or does not respond."""
 
 
 class SmallRing:
-    """The rules of a small ring at given places.
+    """A model of a small ring, which enumerates the possible steps from each state.
 
     Args:
-        places: the addresses, clockwise. The first begins the ring and the others can join. If
-            ``settled``, all form an ideal ring from the start.
+        places: the members' addresses, in clockwise order. The first member creates the ring, and
+            the others can join. With ``settled``, all of them start as an ideal ring.
     """
 
     def __init__(
@@ -160,7 +160,8 @@ class SmallRing:
         self._ideal: dict[SmallState, bool] = {}
 
     def start(self) -> SmallState:
-        """One member alone, or, if settled, all members in the ideal ring."""
+        """Return the initial state: a single member or, with ``settled``, the complete ideal
+        ring."""
         members = self._members if self._settled else self._members[:1]
         state = [OUTSIDE] * len(self._members)
         for i, member in enumerate(members):
@@ -176,11 +177,12 @@ class SmallRing:
         return f"{self._members[i].address.host} {STEP_DESCRIPTIONS[step]}"
 
     def ring(self, state: SmallState) -> RingStates:
-        """The places of the live members."""
+        """Return the predecessor and successors of each live member."""
         return index_by_member([self._places.values[p] for p in self._shape(state) if p >= 0])
 
     def wrong_in(self, state: SmallState) -> list[str]:
-        """The broken invariants. After a wrong drop, only healing is guaranteed."""
+        """Describe the violated invariants. With wrong drops, only eventual healing is
+        guaranteed."""
         if self._wrong_drops:
             return []
         shape = self._shape(state)
@@ -191,7 +193,10 @@ class SmallRing:
         return known
 
     def heals(self, state: SmallState, known: set[SmallState]) -> bool:
-        """Whether rounds without faults make the ring ideal; adds such states to ``known``."""
+        """Return whether fault-free rounds make the ring ideal, starting from ``state``.
+
+        ``known`` caches the states that are known to heal, and is updated.
+        """
         passed: list[SmallState] = []
         for _ in range(HEALING_ROUNDS_MAX):
             if state in known or self._is_ideal(state):
@@ -213,12 +218,12 @@ class SmallRing:
         return known
 
     def _shape(self, state: SmallState) -> SmallState:
-        """The number of each member's place."""
+        """Return the id of each member's neighbours, which is all that the invariants depend on."""
         lives = self._lives.values
         return tuple([lives[n].place if n >= 0 else n for n in state])
 
     def steps(self, state: SmallState) -> Iterator[tuple[Label, SmallState]]:
-        """All possible next steps, and the state after each."""
+        """Yield each possible step, with the state that results from it."""
         for i, number in enumerate(state):
             if number == OUTSIDE:
                 if (joined := self._join(state, i)) != OUTSIDE:
@@ -262,6 +267,7 @@ class SmallRing:
         return known
 
     def _spares_all(self, rest: SmallState) -> bool:
+        """Return whether a state has a principal, and a live successor in every list."""
         ring = self.ring(rest)
         if not ring or not principals(ring):
             return False
@@ -285,7 +291,8 @@ class SmallRing:
         return state if wrongly else self._advance(state, i)
 
     def _advance(self, state: SmallState, i: int, doubted: bool = False) -> SmallState:
-        """Send the current request, and take the answer, up to the next request."""
+        """Deliver member ``i``'s pending request and its response, and run until its next
+        request."""
         live = self._lives.values[state[i]]
         if live.asks < 0:
             return state
@@ -306,13 +313,13 @@ class SmallRing:
         return _with(state, i, after)
 
     def _finished(self, state: SmallState, i: int) -> SmallState:
-        """Continue until the member is at rest."""
+        """Advance member ``i`` until its running ``stabilize`` has finished."""
         while state[i] >= 0 and self._lives.values[state[i]].asks >= 0:
             state = self._advance(state, i)
         return state
 
     def _answer(self, state: SmallState, asker: int, peer: int, doubted: bool) -> tuple[int, int]:
-        """The peer after its answer, and the number of the answer."""
+        """Deliver a request, and return the ids of the peer's new state and of its response."""
         key = (state[asker], peer, state[peer], _dead_bits(state), doubted)
         if (known := self._answered.get(key)) is None:
             ask = self._local(state[asker]).ask
@@ -343,7 +350,8 @@ class SmallRing:
         return number, self._messages.number(reply, reply)
 
     def _after_event(self, number: int, event: MemberEvent) -> int:
-        """A member after an event that is no answer; an answer on its way to it stays so."""
+        """Return a member's id after an event other than a response. A response in transit is
+        kept."""
         key = (number, event)
         if (known := self._after_events.get(key)) is None:
             after = self._intern(self._replayer.after(self._local(number), event))
@@ -353,7 +361,7 @@ class SmallRing:
         return known
 
     def _join(self, state: SmallState, joiner: int) -> int:
-        """The joiner's number once it has joined; OUTSIDE if it cannot."""
+        """Return the id of a new member's state after joining, or OUTSIDE if the join fails."""
         lives = self._lives.values
         seen = [
             (lives[n].place, lives[n].view, lives[n].knows, lives[n].asks >= 0)

@@ -1,4 +1,4 @@
-"""Describe the ring's messages and states for readable traces."""
+"""Formats the ring's messages and member states for human-readable traces."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from map_reduce.messages.identifiers import Member
 
 
 def in_words(message: object) -> str:
-    """A message of the ring on one line."""
+    """Return a one-line description of a ring message."""
     name = type(message).__name__
     match message:
         case Neighbours(_, predecessor, successors):
@@ -24,7 +24,7 @@ def in_words(message: object) -> str:
 
 
 def describe_state(state: RingState) -> str:
-    """A member's place on one line."""
+    """Return a one-line description of a member's status and neighbours."""
     if not state.joined:
         return f"{state.me.address.host} is {state.standing.value}"
     cut_off = ", cut off" if state.cut_off else ""

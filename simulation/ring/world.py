@@ -1,4 +1,4 @@
-"""Simulate all members of a ring."""
+"""The world of the ring simulator: all members, and the network between them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NAMES = "abcdefghijkl"
 
 
 def in_ring_order(number: int) -> tuple[Address, ...]:
-    """``a``, ``b``, …: one in each of ``number`` equal arcs, clockwise from 0."""
+    """Return addresses with hosts ``a``, ``b``, …, one in each of ``number`` equal arcs, from 0."""
     return tuple(_address_in_arc(NAMES[i], i, number) for i in range(number))
 
 
@@ -31,7 +31,7 @@ def _address_in_arc(host: str, arc: int, arcs: int) -> Address:
 
 
 class RingWorld(MemberWorld):
-    """The complete state of one run."""
+    """The complete state of one ring simulation: members, network and judge."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class RingWorld(MemberWorld):
         return MemberProcess(self, number, incarnation)
 
     def settle(self, count: int) -> None:
-        """Make nodes 0 … count - 1 an ideal ring (``settled.py``)."""
+        """Start the first ``count`` nodes as an ideal ring (see ``settled.py``)."""
         processes = [self.start(number) for number in range(count)]
         settle([process.ring for process in processes], self.settings.successors_max)
         self.judge.settled([process.ring for process in processes])
@@ -71,15 +71,15 @@ class RingWorld(MemberWorld):
             process.start_rounds()
 
     def process(self, number: int) -> MemberProcess | None:
-        """The node's process, or None if it is down."""
+        """Return the node's process, or None if the node is down."""
         return cast("MemberProcess | None", self.host(number))
 
     def processes(self) -> Iterator[MemberProcess]:
-        """The processes that are up."""
+        """Iterate over the processes that are up."""
         return cast("Iterator[MemberProcess]", self.hosts())
 
     def is_up(self, member: Member) -> bool:
-        """Whether this incarnation is up and has not left."""
+        """Return whether this incarnation is up and has not left the ring."""
         process = self.process(self.number_of(member.address))
         return (
             process is not None
@@ -88,12 +88,12 @@ class RingWorld(MemberWorld):
         )
 
     def paused_recently(self, member: Member) -> bool:
-        """Whether the member's process is paused, or was until a moment ago."""
+        """Return whether the member's process is paused, or was within the last three seconds."""
         process = self.process(self.number_of(member.address))
         return process is not None and process.paused_until_us > self.now_us - 3 * SECOND_US
 
     def views_in_flight(self) -> Iterator[tuple[Member, Neighbours]]:
-        """Answers to GetNeighbours on their way, with their receivers."""
+        """Yield each response to GetNeighbours that is in transit, preceded by its receiver."""
         for question, view in self.replies_in_flight.values():
             if question.open and question.host.sender is not None:
                 yield question.host.sender, cast("Neighbours", view)
@@ -102,7 +102,7 @@ class RingWorld(MemberWorld):
         return in_words(message)
 
     def trace_state(self, process: MemberProcess) -> None:
-        """Add a line to the trace if the member's place has changed."""
+        """Add a line to the trace if the member's neighbours or status have changed."""
         words = describe_state(process.ring)
         if words != process.traced_state:
             process.traced_state = words
