@@ -163,8 +163,8 @@ class WholeNode(BlockProcess):
             return self.jobs.handle(message)
         if (reply := super().handle(message, sender) or self.jobs.handle(message)) is not None:
             return reply
-        answer = self._record_answers.get(type(message))
-        return None if answer is None else answer(message)
+        handler = self._record_answers.get(type(message))
+        return None if handler is None else handler(message)
 
     def _keep_record(self, message: Message) -> Message | VirtualProcess[Message] | None:
         if isinstance(message, GetReplica):
@@ -285,7 +285,8 @@ class WholeRun(BlockRun):
         members = yield from self._retry(self._choose_members)
         birth = Birth(b"about", self._plan.seed.to_bytes(16, "big"), members)
         spec = self._work.spec(birth, self._job)
-        self._cluster.birth, self._cluster.spec = birth, spec
+        self._cluster.birth = birth
+        self._cluster.spec = spec
         ref = yield from self.world.store_block(
             birth.name, msgspec.msgpack.encode(spec), self._look_up
         )
@@ -302,9 +303,9 @@ class WholeRun(BlockRun):
         return lookup(place, self.world.addresses)
 
     def _choose_members(self) -> VirtualProcess[tuple[Replica, ...]]:
-        line = yield from self._look_up(identifier_of(f"job {self._plan.seed}"))
-        replies = yield AskAll({member: GetReplica() for member in line[:REPLICAS]})
-        found = [replies[member].replica for member in line if member in replies]
+        members = yield from self._look_up(identifier_of(f"job {self._plan.seed}"))
+        replies = yield AskAll({member: GetReplica() for member in members[:REPLICAS]})
+        found = [replies[member].replica for member in members if member in replies]
         if not found:
             raise Unreachable("nobody keeps records")
         # Round the number of members down to an odd number.
@@ -344,8 +345,8 @@ class WholeRun(BlockRun):
         node.handle(ReleaseJob(job_id), None)
         world.run_until(world.now_us + RELEASE_S_MAX * SECOND_US)
         for each in world.whole_nodes():
-            left = each.remains_of_job(job_id)
-            self._require(not left, f"J8: {each.ring.me} still has {left[:3]}")
+            remains = each.remains_of_job(job_id)
+            self._require(not remains, f"J8: {each.ring.me} still has {remains[:3]}")
 
     def _require(self, condition: bool, text: str) -> None:
         self.world.blocks.require(condition, text)

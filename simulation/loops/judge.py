@@ -157,13 +157,13 @@ class LoopJudge:
         assert limits is not None
         self._calls += 1
         self._world.verdict.work["calls"] += 1
-        lanes = [
-            lane
-            for lane in self._list_workers()
-            if isinstance(lane, SimulatedLane) and lane.has_lease
+        streams = [
+            worker
+            for worker in self._list_workers()
+            if isinstance(worker, SimulatedLane) and worker.has_lease
         ]
-        calls = sum(len(lane.in_flight) for lane in lanes)
-        rate = sum(lane.allowance.rate_per_s for lane in lanes if lane.first_item is not None)
+        calls = sum(len(stream.in_flight) for stream in streams)
+        rate = sum(each.allowance.rate_per_s for each in streams if each.first_item is not None)
         self._require(calls <= (limits.concurrency or calls), f"L5: {calls} calls are in flight")
         self._require(rate <= 1.001 * (limits.rate_per_s or math.inf), f"L5: the rate is {rate}")
         is_allowed = limits.calls_max is None or self._calls <= limits.calls_max
@@ -214,26 +214,26 @@ class LoopJudge:
     def _check_idle_lanes(self, calm_s: float) -> None:
         now_s = self._now_s()
         self._contested_s = {
-            lane: self._contested_s.get(lane, now_s)
+            stream: self._contested_s.get(stream, now_s)
             for node in self._world.nodes.values()
             if node.pool.waiting_jobs - {self.job_id}
-            for lane in node.pool.workers
-            if isinstance(lane, SimulatedLane) and lane.judge is self
+            for stream in node.pool.workers
+            if isinstance(stream, SimulatedLane) and stream.judge is self
         }
-        for lane, since_s in self._contested_s.items():
-            held_s = min(lane.idle_s, now_s - max(since_s, calm_s))
+        for stream, since_s in self._contested_s.items():
+            held_s = min(stream.idle_s, now_s - max(since_s, calm_s))
             is_in_time = held_s <= IDLE_LANE_S_MAX + 6 * self._delay_s
-            self._require(is_in_time, f"L11: lane {lane.order.attempt.task} holds a slot")
+            self._require(is_in_time, f"L11: lane {stream.order.attempt.task} holds a slot")
 
     def check_end(self, failure: Failure | None) -> None:
         """Check rules L2, L3 and L6 once the script has received the last result or an error."""
         plan = self.plan
         work = self._world.verdict.work
-        left_out = {number for number, is_left_out in self._is_left_out.items() if is_left_out}
+        skipped = {number for number, is_skipped in self._is_left_out.items() if is_skipped}
         if failure is None:
             work["loops are done"] += 1
             self._require(len(self._is_left_out) == plan.items, "L2: outcomes are missing")
-            self._require(left_out == plan.bad.keys(), f"L2: {left_out} are left out")
+            self._require(skipped == plan.bad.keys(), f"L2: {skipped} are left out")
         elif failure.kind == CallLimitError.__name__:
             work["loops need more calls"] += 1
             assert plan.limits is not None

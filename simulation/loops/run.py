@@ -49,14 +49,14 @@ class _LoopPlanRun:
         for number, slots in enumerate(world.plan.slots):
             self._start_node(number, slots)
         for number, plan in enumerate(world.plan.scripts):
-            ids = (f"loop{number}{place}" for place in range(len(plan.loops)))
+            ids = (f"loop{number}{index}" for index in range(len(plan.loops)))
             judges = [LoopJudge(world, *pair) for pair in zip(ids, plan.loops, strict=True)]
             self._judges.update((judge.job_id, judge) for judge in judges)
             self._scripts.append(SimulatedScript(world, plan, judges))
             self._scripts[-1].read()
         for act in world.plan.acts:
-            do = self._strike_script if act.kind in SCRIPT_FAULTS else self._strike_node
-            time.at(act.at_us, None, do, act)
+            inject = self._strike_script if act.kind in SCRIPT_FAULTS else self._strike_node
+            time.at(act.at_us, None, inject, act)
         time.run(RUN_S_MAX * SECOND_US, self._is_over)
         world.require(self._is_over(), "L4: a loop does not end")
         time.run(time.now_us + HELD_S_MAX * SECOND_US)
@@ -73,7 +73,9 @@ class _LoopPlanRun:
         self._world.verdict.work[act.kind] += 1
 
     def _strike_node(self, act: PlanEvent) -> None:
-        [number], world, time = act.nodes, self._world, self._time
+        [number] = act.nodes
+        world = self._world
+        time = self._time
         node = world.nodes.get(number)
         if node is not None and not node.is_reachable:
             return
@@ -94,7 +96,9 @@ class _LoopPlanRun:
 
     def _cut_off(self, act: PlanEvent, node: LendingNode) -> None:
         """Disconnect or kill a node for a while. Each script may or may not notice the outage."""
-        [number], world, time = act.nodes, self._world, self._time
+        [number] = act.nodes
+        world = self._world
+        time = self._time
         node.is_reachable = False
         world.calm_s = max(world.calm_s, time.now_s() + act.duration_us / SECOND_US + 1)
         if act.kind == DIES:

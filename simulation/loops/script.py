@@ -131,7 +131,8 @@ class SimulatedLoop:
             self._in_hand = outcomes.end - outcomes.first
             self.judge.note_taken(first)
             self.scheduler.ledger.note_taken([first])
-        self._in_hand, self._taken = self._in_hand - 1, self._taken + 1
+        self._in_hand -= 1
+        self._taken += 1
         if self._taken == self.judge.plan.items:
             self.judge.check_end(None)
             self.close()
@@ -242,7 +243,9 @@ class _SimulatedLink:
         self._world.time.at(self._world.draw_delay_us(), None, self._arrive, request)
 
     def _arrive(self, request: Message) -> None:
-        world, node, script = self._world, self._node, self._loop.script
+        world = self._world
+        node = self._node
+        script = self._loop.script
 
         def send_reply(reply: Message) -> None:
             if node.is_reachable:

@@ -133,7 +133,8 @@ class SimulatedBatch(LoopWorker):
         skipping = self.order.skipping
         assert isinstance(work, MapWork)
         assert isinstance(work.split, InlineItems)
-        self.first_index, self._patience_s = work.split.first_index, work.patience_s
+        self.first_index = work.split.first_index
+        self._patience_s = work.patience_s
         self._first: int = self.first_index + work.first
         self._end = self.first_index + (work.last or work.split.count)
         self._known = {suspect.position for suspect in skipping.known} if skipping else set()
@@ -145,7 +146,8 @@ class SimulatedBatch(LoopWorker):
         if number == self._end:
             self._finish()
             return
-        self.current, item_s = number, self.plan.item_s(number)
+        self.current = number
+        item_s = self.plan.item_s(number)
         self._taken_s += item_s
         mean_s = self._taken_s / (number + 1 - self._first)
         if number + 1 < self._end and (self.task.is_preempted or mean_s > self._patience_s):
@@ -217,7 +219,8 @@ class SimulatedLane(LoopWorker):
         return 0.0 if has_work else self.pool.time.now_s() - self._worked_s
 
     def begin(self) -> None:
-        self._has_begun, self._worked_s = True, self.pool.time.now_s()
+        self._has_begun = True
+        self._worked_s = self.pool.time.now_s()
         self._tell()
         self._report()
 
@@ -259,18 +262,19 @@ class SimulatedLane(LoopWorker):
             if feed.recalls:
                 self._give_back()
             self._queue += (item.split.first_index for item in feed.items)
-            self._worked_s, is_ending = self.pool.time.now_s(), is_ending or feed.ends
+            self._worked_s = self.pool.time.now_s()
+            is_ending = is_ending or feed.ends
             if feed.items and not self._is_closing:
                 self.judge.check_queue(self._queue)
         return is_ending
 
     def _call(self) -> None:
-        allowance = self.allowance
+        quota = self.allowance
         now_s = self.pool.time.now_s()
-        while self._admitted and self.has_lease and allowance.rate_per_s:
-            if allowance.total is not None and self._started >= allowance.total:
+        while self._admitted and self.has_lease and quota.rate_per_s:
+            if quota.total is not None and self._started >= quota.total:
                 return
-            if (wait_s := self._called_s + 1 / allowance.rate_per_s - now_s) > 0:
+            if (wait_s := self._called_s + 1 / quota.rate_per_s - now_s) > 0:
                 if not self._awaits_rate:
                     self._awaits_rate = True
                     self.later(min(wait_s, REPORT_INTERVAL_S), self._resume)
@@ -301,7 +305,8 @@ class SimulatedLane(LoopWorker):
         else:
             self.judge.note_ready(number)
         self.in_flight.remove(number)
-        self.current, self._worked_s = None, self.pool.time.now_s()
+        self.current = None
+        self._worked_s = self.pool.time.now_s()
         self._tell((ItemAnswer(number, outcome),))
         self._work()
 

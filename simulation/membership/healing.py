@@ -46,14 +46,14 @@ def wrongly_suspected(members: int, share: float, stopped_s: int, runs: int, see
             )
         world.run_until((WARM_UP_S + stopped_s) * SECOND_US)
         before = {process.ring.me: process.rounds for process in world.processes()}
-        called = len({verdict.member for verdict in world.judge.false_deaths})
+        declared_dead = len({verdict.member for verdict in world.judge.false_deaths})
         took_s = []
         rounds = []
         for holds in (world.judge.has_right_neighbours, world.judge.is_ideal):
             _until(world, holds)
             took_s.append(world.now_us / SECOND_US - WARM_UP_S - stopped_s)
             rounds.append(median(p.rounds - before[p.ring.me] for p in world.processes()))
-        table.add(len(stopped), called, took_s[0], rounds[0], took_s[1], rounds[1])
+        table.add(len(stopped), declared_dead, took_s[0], rounds[0], took_s[1], rounds[1])
     return table
 
 
@@ -145,8 +145,8 @@ def _settled(members: int, seed: int) -> RingWorld:
 def _some(members: int, share: float, seed: int) -> list[int]:
     """Return a random sample of member numbers, whose size is the fraction ``share``."""
     draws = RandomStream(seed, "some")
-    left = list(range(members))
-    return [left.pop(draws.below(len(left))) for _ in range(int(members * share))]
+    remaining = list(range(members))
+    return [remaining.pop(draws.below(len(remaining))) for _ in range(int(members * share))]
 
 
 def _until_ideal(world: RingWorld) -> float:
@@ -159,9 +159,9 @@ def _until(world: RingWorld, holds: Callable[[], bool]) -> float:
     Raises:
         Violation: the condition does not hold within ``WAIT_S_MAX``.
     """
-    began_us = world.now_us
+    start_us = world.now_us
     while not holds():
-        if world.now_us - began_us > WAIT_S_MAX * SECOND_US:
+        if world.now_us - start_us > WAIT_S_MAX * SECOND_US:
             raise Violation(f"not within {WAIT_S_MAX} s; seed {world.settings.seed}")
         world.run_until(world.now_us + STEP_US)
-    return (world.now_us - began_us) / SECOND_US
+    return (world.now_us - start_us) / SECOND_US

@@ -30,18 +30,19 @@ class LookupTraffic(Traffic):
     more_hops = 0
 
     def look_up(self, target: Identifier) -> None:
-        asker = self._any()
-        if asker.ring.owns(target):
+        requester = self._any()
+        if requester.ring.owns(target):
             return
         cost = Cost()
 
-        def ended(owners: tuple[Member, ...] | None, error: ClusterError | None) -> None:
+        def on_done(owners: tuple[Member, ...] | None, error: ClusterError | None) -> None:
             if owners is not None and cost.answers == 1 and not cost.timeouts:
                 self.one_hop += 1
             else:
                 self.more_hops += 1
 
-        asker.run(count_cost(asker.ring.lookup(target), cost, asker.ring.me.address), ended)
+        ring = requester.ring
+        requester.run(count_cost(ring.lookup(target), cost, ring.me.address), on_done)
 
     def leave(self) -> None:
         self._any().leave()

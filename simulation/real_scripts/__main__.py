@@ -58,8 +58,8 @@ def _run(folder: Path, first_seed: int, seconds: float) -> list[str]:
             start_s = time.monotonic()
             if violations := ring.play_round(plans):
                 shutil.copy(ring.cluster.log_path, folder)
-                again = f"python -m simulation.real_scripts --seconds {seconds:g} --seed {seed}"
-                return [*violations, f"To run the same scripts again: {again}"]
+                replay = f"python -m simulation.real_scripts --seconds {seconds:g} --seed {seed}"
+                return [*violations, f"To run the same scripts again: {replay}"]
             print(
                 f"seed {seed}: {len(plans)} scripts in {time.monotonic() - start_s:.0f} s; no "
                 "limit was exceeded, nothing is held, no result waited, and all answers are right",

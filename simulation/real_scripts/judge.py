@@ -62,10 +62,10 @@ def find_violations(
         yield from _check_results(plan, [event for event in own if event.name == "got"], outcome)
 
 
-def _check_concurrency(spans: Sequence[list[float]], at_once_max: int) -> Iterator[str]:
+def _check_concurrency(spans: Sequence[list[float]], concurrency_max: int) -> Iterator[str]:
     changes = [change for begin_s, end_s in spans for change in ((begin_s, 1), (end_s, -1))]
-    if (at_once := _peak(change for _, change in sorted(changes))) > at_once_max:
-        yield f"limit: {at_once} calls ran at once, where {at_once_max} are allowed"
+    if (peak := _peak(change for _, change in sorted(changes))) > concurrency_max:
+        yield f"limit: {peak} calls ran at once, where {concurrency_max} are allowed"
 
 
 def _check_bill(plan: RealScriptPlan, calls: int, outcome: str | None) -> Iterator[str]:

@@ -60,9 +60,9 @@ def draw_round(seed: int, folder: Path, *, is_long: bool) -> list[RealScriptPlan
     """Return one plan per scenario. Three consecutive seeds cover all kinds of loops for each."""
     draw = random.Random(seed)
     plans = []
-    for place, (name, story) in enumerate(STORIES.items()):
+    for index, (name, story) in enumerate(STORIES.items()):
         if is_long or not story.is_long:
-            kind = story.kinds[(seed + place) % len(story.kinds)]
+            kind = story.kinds[(seed + index) % len(story.kinds)]
             plain = _draw_plain(draw, str(folder / f"{name}-{seed}"), name, kind)
             plans.append(_fit_to_story(draw, plain))
     if is_long and draw.random() < 0.5:

@@ -62,11 +62,11 @@ def _explore(flags: argparse.Namespace) -> int:
 
 def _case(seed: int, flags: argparse.Namespace) -> Case[RecordPlan]:
     mutant = MUTANTS[flags.mutant] if flags.mutant else UNMUTATED
-    again = f"{COMMAND} --seed {seed}"
-    again += f" --mutant {flags.mutant}" if flags.mutant else ""
-    again += "" if flags.strict else " --history-only"
+    replay = f"{COMMAND} --seed {seed}"
+    replay += f" --mutant {flags.mutant}" if flags.mutant else ""
+    replay += "" if flags.strict else " --history-only"
     return Case(
-        again,
+        replay,
         draw_plan(seed),
         lambda plan: run_plan(plan, mutant=mutant, strict=flags.strict, readable=flags.trace),
     )

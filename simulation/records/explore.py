@@ -62,11 +62,11 @@ def change_members(*numbers: int) -> Call:
 def with_hint(epoch: int, numbers: tuple[int, ...], call: Call) -> Call:
     """Wrap a call so that it starts with a possibly wrong hint of the epoch and the replicas."""
 
-    def asked(proposer: Proposer, record: Record) -> RecordProcedure[Any]:
+    def hinted(proposer: Proposer, record: Record) -> RecordProcedure[Any]:
         proposer._remember(record, MembersHint(epoch, _replicas(numbers)))
         return call(proposer, record)
 
-    return asked
+    return hinted
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,7 @@ class Explorer:
         self._scenario = scenario
         self._kind = kind
         self._replicas = _replicas(range(1, scenario.replicas + 1))
-        self._places = {replica: place for place, replica in enumerate(self._replicas)}
+        self._places = {replica: index for index, replica in enumerate(self._replicas)}
         self.record = Birth(b"explored", b"", _replicas(scenario.born)).record()
         self._histories: list[tuple[int, Replies] | None] = [None]
         self._numbers: dict[Hashable, int] = {}
@@ -193,35 +193,35 @@ class Explorer:
             if requests is None:
                 continue
             replies = state.replies[number]
-            answered = {place for place, _ in replies}
-            for place, request in requests.items():
-                if place not in answered:
-                    new, reply = self._deliver(state, place, request)
-                    got = tuple(sorted([*replies, (place, reply)], key=lambda item: item[0]))
-                    yield new._replace(replies=_with(new.replies, number, got))
+            responded = {index for index, _ in replies}
+            for index, request in requests.items():
+                if index not in responded:
+                    new, reply = self._deliver(state, index, request)
+                    received = tuple(sorted([*replies, (index, reply)], key=lambda item: item[0]))
+                    yield new._replace(replies=_with(new.replies, number, received))
             yield self._advance(state, number, requests)
-        for place, request in state.late:
-            new, _ = self._deliver(state, place, request)
-            yield new._replace(late=state.late - {(place, request)})
+        for index, request in state.late:
+            new, _ = self._deliver(state, index, request)
+            yield new._replace(late=state.late - {(index, request)})
 
-    def _deliver(self, state: State, place: int, request: Message) -> tuple[State, Message]:
-        acceptor = Acceptor(self._replicas[place], [state.held[place]])
+    def _deliver(self, state: State, index: int, request: Message) -> tuple[State, Message]:
+        acceptor = Acceptor(self._replicas[index], [state.held[index]])
         *_, reply = acceptor.handle(request) or ()
         assert isinstance(reply, Reply)
         votes = state.votes
         if isinstance(request, AcceptRecord) and isinstance(reply.message, RecordAccepted):
-            votes |= {(request.ballot, place, request.state)}
-        held = _with(state.held, place, acceptor.held(self.record.name))
+            votes |= {(request.ballot, index, request.state)}
+        held = _with(state.held, index, acceptor.held(self.record.name))
         return state._replace(held=held, votes=votes), reply.message
 
     def _advance(self, state: State, number: int, requests: dict[int, Message]) -> State:
         replies = state.replies[number]
         history = self._number_of(state.histories[number], replies)
         late = state.late
-        for place, request in requests.items():
-            missed = all(place != answered for answered, _ in replies)
+        for index, request in requests.items():
+            missed = all(index != responder for responder, _ in replies)
             if missed and isinstance(request, AcceptRecord) and len(late) < self._scenario.late:
-                late |= {(place, request)}
+                late |= {(index, request)}
         return state._replace(
             histories=_with(state.histories, number, history),
             replies=_with(state.replies, number, ()),
@@ -232,7 +232,7 @@ class Explorer:
         key = before, replies
         if key not in self._numbers:
             self._numbers[key] = len(self._histories)
-            by_replica = {self._replicas[place]: reply for place, reply in replies}
+            by_replica = {self._replicas[index]: reply for index, reply in replies}
             self._histories.append((before, by_replica))
         return self._numbers[key]
 
@@ -280,7 +280,7 @@ class Explorer:
                 return f"at {ballot}, both {states[ballot]} and {state} were accepted"
         before: RecordState | None = None
         for ballot, state in sorted(states.items(), key=lambda item: item[0]):
-            voters = [self._replicas[place] for voted, place, _ in votes if voted == ballot]
+            voters = [self._replicas[index] for voted, index, _ in votes if voted == ballot]
             if not is_quorum(voters, state.configs):
                 continue
             if before is not None and not builds_on(state, before):
@@ -300,5 +300,5 @@ def _replicas(numbers: Any) -> Config:
     return tuple(Replica(Address(f"n{number}", 1), number) for number in numbers)
 
 
-def _with(values: tuple[Any, ...], place: int, value: Any) -> tuple[Any, ...]:
-    return (*values[:place], value, *values[place + 1 :])
+def _with(values: tuple[Any, ...], index: int, value: Any) -> tuple[Any, ...]:
+    return (*values[:index], value, *values[index + 1 :])

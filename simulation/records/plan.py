@@ -128,9 +128,9 @@ def _draw_changes(
         at_us = draws.below(SPAN_US)
         for _ in range(draws.one_of((1, 1, 2))):
             order = list(range(nodes))
-            for place in range(nodes - 1):
-                other = place + draws.below(nodes - place)
-                order[place], order[other] = order[other], order[place]
+            for index in range(nodes - 1):
+                other = index + draws.below(nodes - index)
+                order[index], order[other] = order[other], order[index]
             size = draws.one_of(sizes)
             first = _draw_lookup(draws, nodes, lookups)
             acts.append(RecordAct(at_us, "change", (draws.below(nodes), *order), 0, size, first))
@@ -162,9 +162,10 @@ def _draw_faults(draws: RandomStream, nodes: int) -> list[RecordAct]:
         lasting_us = draws.heavy_tailed(5_000, SPAN_US // 2)
         node = draws.below(nodes)
         if kind in ("crash", "lose"):
-            heedless = int(draws.chance(0.1))  # even if a majority can be lost for ever
+            # A forced loss destroys the disk even if that could cost the record its majority.
+            is_forced = int(draws.chance(0.1))
             acts += [
-                RecordAct(at_us, kind, (node,), number=heedless),
+                RecordAct(at_us, kind, (node,), number=is_forced),
                 RecordAct(at_us + lasting_us, "start", (node,)),
             ]
         elif kind == "fill":

@@ -154,12 +154,12 @@ class RecordRun:
             world.drift(members, DRIFT_LAG_US_MAX)
             return
 
-        def ended(state: RecordState | None, error: ClusterError | None) -> None:
+        def on_done(state: RecordState | None, error: ClusterError | None) -> None:
             self._count("changes of members", error)
             self._world.tell(f"n{process.number} changed members: {state or error}")
 
         process.run(
-            process.driver.settle(process.proposer.reconfigure(world.record, members)), ended
+            process.driver.settle(process.proposer.reconfigure(world.record, members)), on_done
         )
 
     def _run_repair(self, number: int) -> None:
@@ -190,7 +190,7 @@ class RecordRun:
         if held.state is None or not (held.state.deleted or self._plan.care):
             return
 
-        def ended(state: RecordState | None, error: ClusterError | None) -> None:
+        def on_read(state: RecordState | None, error: ClusterError | None) -> None:
             self._count("burials", error)
             if state is not None and state.deleted and process.up:
                 world.judge.buries(process.acceptor.me)
@@ -199,10 +199,10 @@ class RecordRun:
                     process.persist(process.acceptor.forget(held.name))
 
         if world.mutant.buries_unread:
-            ended(held.state, None)
+            on_read(held.state, None)
         else:
             record = Record(held.name, held.state.born)
-            process.run(process.driver.settle(process.proposer.read(record)), ended)
+            process.run(process.driver.settle(process.proposer.read(record)), on_read)
 
     def _use_register(self, process: ReplicaProcess, act: RecordAct) -> None:
         proposer = process.proposer
@@ -238,33 +238,35 @@ class RecordRun:
         self._unfinished[key] = Operation(act.kind, arguments, called)
         self._procedures[key] = procedure
 
-        def ended(answer: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
+        def on_done(value: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
-            self._world.tell(f"n{process.number} {act.kind}{arguments}: {answer or error}")
-            deleted = isinstance(answer, RecordState) and answer.deleted
+            self._world.tell(f"n{process.number} {act.kind}{arguments}: {value or error}")
+            deleted = isinstance(value, RecordState) and value.deleted
             if deleted or isinstance(error, Refused) or (act.kind == "delete" and not error):
                 self._deleted = min(self._deleted, self._world.trace.events)
                 del self._unfinished[key]
                 return
-            if answer is not None and called > self._deleted:
-                raise Violation(f"Q7: {act.kind} of a deleted record: {answer}")
-            if answer is None:
+            if value is not None and called > self._deleted:
+                raise Violation(f"Q7: {act.kind} of a deleted record: {value}")
+            if value is None:
                 if not isinstance(error, Undecided):
-                    del self._unfinished[key]  # certainly not done
+                    # Any other error means that the operation certainly had no effect.
+                    del self._unfinished[key]
                 return
-            state = answer.state if isinstance(answer, ChangeOutcome) else answer
+            state = value.state if isinstance(value, ChangeOutcome) else value
             process.seen = _number(state.value)
-            changed = isinstance(answer, ChangeOutcome) and answer.changed
+            changed = isinstance(value, ChangeOutcome) and value.changed
             result: int | bool = process.seen
             if act.kind == "cas":
                 result = changed
-            place = 2 * state.version + int(not changed)
+            # In the linearization, the write of a version comes before the reads of that version.
+            position = 2 * state.version + int(not changed)
             del self._unfinished[key]
             now = self._world.trace.events
-            self._history.append(Operation(act.kind, arguments, called, now, result, place))
+            self._history.append(Operation(act.kind, arguments, called, now, result, position))
 
         settling: VirtualProcess[object] = process.driver.settle(procedure)
-        process.run(settling, ended)
+        process.run(settling, on_done)
 
     def _undecided(self) -> list[Operation]:
         """Return the operations whose outcome is unknown to their callers.
@@ -273,23 +275,27 @@ class RecordRun:
         because Q7 covers them.
         """
         world = self._world
-        places = {
+        positions = {
             world.wrote[ballot]: 2 * version
             for version, ballot in world.judge.writers.items()
             if ballot in world.wrote
         }
         return [
-            replace(operation, place=places.get(self._procedures[key], NEVER))
+            replace(operation, place=positions.get(self._procedures[key], NEVER))
             for key, operation in self._unfinished.items()
             if operation.kind != "delete"
         ]
 
     def _count(self, kind: str, error: ClusterError | None) -> None:
-        ending = (
-            "done" if error is None else "refused" if isinstance(error, Refused) else "no answer"
-        )
-        ending = "undecided" if isinstance(error, Undecided) else ending
-        self.outcome.work[f"{kind} {ending}"] += 1
+        if error is None:
+            status = "done"
+        elif isinstance(error, Undecided):
+            status = "undecided"
+        elif isinstance(error, Refused):
+            status = "refused"
+        else:
+            status = "no answer"
+        self.outcome.work[f"{kind} {status}"] += 1
 
     def _use_lease(self, process: ReplicaProcess, act: RecordAct) -> None:
         """Read, take over or write under the lease, using the node's last seen epoch, even if
@@ -299,12 +305,12 @@ class RecordRun:
         epoch = self._epoch_seen.get(process.number, 0)
         me = proposer.me
 
-        def ended(answer: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
+        def on_done(value: RecordState | ChangeOutcome | None, error: ClusterError | None) -> None:
             self._count(act.kind, error)
-            self._world.tell(f"n{process.number} {act.kind}: {answer or error}")
-            if answer is not None:
-                state = answer.state if isinstance(answer, ChangeOutcome) else answer
-                if isinstance(answer, ChangeOutcome) and answer.changed and act.kind == "commit":
+            self._world.tell(f"n{process.number} {act.kind}: {value or error}")
+            if value is not None:
+                state = value.state if isinstance(value, ChangeOutcome) else value
+                if isinstance(value, ChangeOutcome) and value.changed and act.kind == "commit":
                     self._check_fencing(epoch, Lease.decode(state.value))
                 self._epoch_seen[process.number] = Lease.decode(state.value).epoch
 
@@ -318,7 +324,7 @@ class RecordRun:
             payload = _bytes(STEP * act.number)
             change = fenced(epoch, lambda old: old[-400:] + b" " + payload)
             settling = process.driver.settle(proposer.compare_and_set(record, change))
-        process.run(settling, ended)
+        process.run(settling, on_done)
 
     def _check_fencing(self, epoch: int, lease: Lease) -> None:
         if lease.epoch != epoch:

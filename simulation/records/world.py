@@ -223,8 +223,8 @@ class RecordWorld(World):
             self.start(number)
         first = tuple(self._replicas[: plan.members])
         host = self.host(0)
-        begins = None if host is None else host.sender
-        self.record = Birth(b"simulated", plan.seed.to_bytes(8, "big"), first, begins).record()
+        creator = None if host is None else host.sender
+        self.record = Birth(b"simulated", plan.seed.to_bytes(8, "big"), first, creator).record()
         self.judge = RecordJudge(self.record, strict=strict, leases=plan.leases)
         if mutant.drifts:
             self.drift(first, 0)

@@ -193,8 +193,8 @@ class RingJudge:
         """Return the successor lists that members would get from the responses now in transit."""
         length_max = self._world.settings.successors_max
         return [
-            (asker, (view.member, *view.successors)[:length_max])
-            for asker, view in self._world.views_in_flight()
+            (receiver, (view.member, *view.successors)[:length_max])
+            for receiver, view in self._world.views_in_flight()
         ]
 
     def lost(self, process: JudgedMember) -> None:
@@ -258,9 +258,9 @@ class RingJudge:
         """Return whether all other members have the correct neighbours for a ring without
         ``member``."""
         near = [
-            Neighbours(place.member, place.predecessor, place.successors[:1])
-            for place in self.ring().values()
-            if place.member != member
+            Neighbours(state.member, state.predecessor, state.successors[:1])
+            for state in self.ring().values()
+            if state.member != member
         ]
         return not compare_with_ideal(index_by_member(near), 1)
 
@@ -355,9 +355,9 @@ def unverified_pointers(
     The member's first successor and predecessor must each be unchanged, come from its previous
     successor list, or be among the members ``answered`` that it has just heard from.
     """
-    founded = {before.member, *before.successors, *answered}
+    known = {before.member, *before.successors, *answered}
     wrong = []
-    if after.successors and after.successors[0] not in founded:
+    if after.successors and after.successors[0] not in known:
         wrong.append(f"R6: {after.member} took {after.successors[0]} for its successor unheard")
     if after.predecessor not in {None, before.predecessor, before.member, *answered}:
         wrong.append(f"R6: {after.member} took {after.predecessor} for its predecessor unheard")

@@ -132,12 +132,12 @@ def _draw_workload(settings: RingRunSettings) -> list[PlanEvent]:
         if placed
         else PlanEvent(0, RingActKind.CREATE, (0,))
     ]
-    rush = draws.chance(0.3)  # all at once
+    simultaneous = draws.chance(0.3)
     at_us = SECOND_US // 10
     for node in range(placed or 1, settings.members):
         started = [draws.below(node) for _ in range(SEED_ADDRESSES)]
         acts.append(PlanEvent(at_us, RingActKind.JOIN, (node, *dict.fromkeys([*started, 0]))))
-        if not rush:
+        if not simultaneous:
             at_us += draws.within(0, 2 * SECOND_US)
     for number in range(settings.seconds):
         when_us = draws.below(settings.seconds * SECOND_US)

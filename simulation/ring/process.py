@@ -94,11 +94,11 @@ class MemberProcess(Host):
         """Return the node's local clock in seconds, which has a random offset and drift."""
         settings = self.world.settings
         draws = RandomStream(settings.seed, f"clock {number}")
-        began_us = draws.below(1000 * SECOND_US)
+        offset_us = draws.below(1000 * SECOND_US)
         drift_ppm = draws.within(-settings.drift_ppm_max, settings.drift_ppm_max)
         rate = (1 + drift_ppm / 1_000_000) / SECOND_US
         world = self.world
-        return lambda: (began_us + world.now_us) * rate
+        return lambda: (offset_us + world.now_us) * rate
 
     def create(self) -> None:
         self.ring.create()

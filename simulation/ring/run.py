@@ -88,7 +88,7 @@ def _end_node(world: RingWorld, act: PlanEvent) -> None:
 def _start_lookup(world: RingWorld, first: int, key: int, lookup_counts: Counter[str]) -> None:
     target = identifier_of(f"key {key}")
 
-    def ended(members: tuple[Member, ...] | None, error: ClusterError | None) -> None:
+    def on_done(members: tuple[Member, ...] | None, error: ClusterError | None) -> None:
         if members is None:
             lookup_counts["lookups failed"] += 1
             world.trace.tell(world.now_us, f"lookup of key {key}: {error}")
@@ -97,7 +97,7 @@ def _start_lookup(world: RingWorld, first: int, key: int, lookup_counts: Counter
         right = bool(circle.members) and members[0] == circle.owner(target)
         lookup_counts["lookups right" if right else "lookups stale"] += 1
 
-    Host(world).run(lookup(target, [world.addresses[first]]), ended)
+    Host(world).run(lookup(target, [world.addresses[first]]), on_done)
 
 
 def _await_ideal(world: RingWorld, outcome: Verdict) -> bool:

@@ -44,9 +44,9 @@ class Circle:
     def behind(self, member: Member) -> tuple[Member, ...]:
         """Return the other members clockwise from ``member``, or all of them if it is not
         included."""
-        place = self.place_of(member.identifier) if self.members else 0
-        others = (*self.members[place + 1 :], *self.members[:place])
-        return others if self.members[place : place + 1] == [member] else tuple(self.members)
+        index = self.place_of(member.identifier) if self.members else 0
+        others = (*self.members[index + 1 :], *self.members[:index])
+        return others if self.members[index : index + 1] == [member] else tuple(self.members)
 
     def from_place(self, place: int, number: int) -> tuple[Member, ...]:
         """Return up to ``number`` distinct members, clockwise from the index ``place``."""
@@ -60,14 +60,14 @@ def settle(rings: Sequence[RingMember], successors_max: int) -> Circle:
     circle = Circle(ring.me for ring in rings)
     by_address = {ring.me.address: ring for ring in rings}
     for ring in rings:
-        place = circle.place_of(ring.me.identifier)
-        behind = circle.from_place((place + 1) % len(rings), min(successors_max, len(rings) - 1))
-        ring.predecessor = circle.members[place - 1]
-        ring.successors = behind or (ring.me,)
+        index = circle.place_of(ring.me.identifier)
+        following = circle.from_place((index + 1) % len(rings), min(successors_max, len(rings) - 1))
+        ring.predecessor = circle.members[index - 1]
+        ring.successors = following or (ring.me,)
         ring.standing = MemberStatus.MEMBER
         view = ring.acquaintances.members
         view.learn(
-            circle.from_place((place + 1) % len(rings), min(view.members_max, len(rings) - 1))
+            circle.from_place((index + 1) % len(rings), min(view.members_max, len(rings) - 1))
         )
         view.clear_news()
         if has_fingers(ring, successors_max):

@@ -101,13 +101,13 @@ class MemberReplayer:
     ) -> RingMember:
         """Create a member that has not joined a ring yet."""
         self._dead = dead
-        asking = TimeoutDetector()
-        asking.silent.update(knows)
+        timeouts = TimeoutDetector()
+        timeouts.silent.update(knows)
         return self._kind(
             me,
             now_s=lambda: 0.0,
             successors_max=self._successors_max,
-            detector=asking if self._by_asking else OracleDetector(lambda m: m not in self._dead),
+            detector=timeouts if self._by_asking else OracleDetector(lambda m: m not in self._dead),
         )
 
     def answer(

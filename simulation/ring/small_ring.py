@@ -271,7 +271,7 @@ class SmallRing:
         ring = self.ring(rest)
         if not ring or not principals(ring):
             return False
-        lists = [(place.member, place.successors) for place in ring.values()]
+        lists = [(neighbours.member, neighbours.successors) for neighbours in ring.values()]
         for i, number in enumerate(rest):
             reply = self._lives.values[number].reply if number >= 0 else -1
             view = self._messages.values[reply] if reply >= 0 else None

@@ -94,16 +94,16 @@ class RingWorld(MemberWorld):
 
     def views_in_flight(self) -> Iterator[tuple[Member, Neighbours]]:
         """Yield each response to GetNeighbours that is in transit, preceded by its receiver."""
-        for question, view in self.replies_in_flight.values():
-            if question.open and question.host.sender is not None:
-                yield question.host.sender, cast("Neighbours", view)
+        for request, view in self.replies_in_flight.values():
+            if request.open and request.host.sender is not None:
+                yield request.host.sender, cast("Neighbours", view)
 
     def in_words(self, message: object) -> str:
         return in_words(message)
 
     def trace_state(self, process: MemberProcess) -> None:
         """Add a line to the trace if the member's neighbours or status have changed."""
-        words = describe_state(process.ring)
-        if words != process.traced_state:
-            process.traced_state = words
-            self.tell(f"    {words}")
+        description = describe_state(process.ring)
+        if description != process.traced_state:
+            process.traced_state = description
+            self.tell(f"    {description}")
