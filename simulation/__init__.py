@@ -1,5 +1,6 @@
-"""Simulate the library's protocols under faults, on one thread and in virtual time.
+"""Deterministic simulators that test the library's protocols under faults.
 
-One seed decides everything. The simulators run the production code unchanged, and replace only
-threads, disks and the network. ``README.md`` says what each folder holds.
+Each simulator runs in one thread and in virtual time, and a seed determines the whole run. The
+production code runs unchanged: only threads, disks and the network are replaced. This package is
+for developers and is not installed. Start with ``README.md``, which describes each folder.
 """

@@ -113,8 +113,7 @@ def draw_plan(seed: int) -> LossPlan:
 
 
 class StagedWork(SimulatedFetcher):
-    """Synthetic work that passes numbers through the stages, in parts too large to be stored
-    inline.
+    """Synthetic work that passes numbers through the stages, in parts too large to store inline.
 
     Attributes:
         is_held: whether tasks must wait before they read a block.
@@ -188,8 +187,7 @@ class LossRun(WholeRun):
         self.world.begin(Host(self.world), self._lose_nodes())
 
     def _lose_nodes(self) -> VirtualProcess[None]:
-        """Kill holders of one block in successive waves, while tasks are prevented from reading
-        it."""
+        """Kill holders of one block in successive waves, while no task can read the block."""
         plan = self._losses
         world = self.world
         while (name := self._find_target()) is None:
@@ -204,8 +202,7 @@ class LossRun(WholeRun):
         self._staged.is_held = False
 
     def _find_target(self) -> str | None:
-        """Return the name of the block to target, or None if the planned moment has not come
-        yet."""
+        """Return the name of the block to target, or None before the planned moment."""
         plan = self._losses
         histories = self.world.blocks.histories
         stored = [name for name, history in histories.items() if history.acknowledged]

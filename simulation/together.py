@@ -173,8 +173,7 @@ class WholeNode(BlockProcess):
         return None if effects is None else self._answer(effects)
 
     def remains_of_job(self, job_id: str) -> list[str]:
-        """Return the names of the job's blocks, records and other state that this node still
-        has."""
+        """Describe the job's blocks, records and other state that this node still has."""
         remains = [name for name in self.disk.files if names.job_of(name) == job_id]
         records = self._acceptor.all_entries()
         remains += [
@@ -352,8 +351,7 @@ class WholeRun(BlockRun):
         self.world.blocks.require(condition, text)
 
     def _is_over(self) -> bool:
-        """Return whether a check has failed, or all nodes that know the job know it has
-        finished."""
+        """Return whether a check has failed, or all nodes with the job know it has finished."""
         spec = self._cluster.spec
         nodes = self.world.whole_nodes()
         return bool(self._cluster.problems) or (

@@ -1,16 +1,16 @@
-"""Simulate rings with blocks under faults, on one thread and in virtual time, from one seed.
+"""A deterministic simulator of block storage under faults, in one thread and in virtual time.
 
-The ring is that of ``simulation.ring``; its nodes have disks, and run the repair of a real node
-(``map_reduce/dht/blocks/repair.py``). Read it in this order::
+It extends ``simulation.ring`` with nodes that have disks and run the production block repair
+(``map_reduce/dht/blocks/repair.py``). Read the modules in this order::
 
-    plan.py      the events of a run, as data: puts, reads, ends of jobs, faults
-    disk.py      a disk, and the store that a process opens on it
+    plan.py      generates a run's events: writes, reads, finished jobs and faults
+    disk.py      a disk, and the block store that a process opens on it
     process.py   a node
     user.py      clients and worker processes that store and read blocks
-    world.py     all nodes, and their disks
-    judge.py     checks whenever a copy is added or removed, and after quiet
-    run.py       carries out and judges a plan
-    mutants.py   the block layer without one of its rules, to prove that the judge finds errors
+    world.py     all nodes and their disks
+    judge.py     checks invariants when a copy is added or removed, and after the last fault
+    run.py       runs a plan and checks the outcome
+    mutants.py   variants that each omit one rule, to prove that the judge detects bugs
 
-``python -m simulation.blocks --help`` shows how to run seeds.
+See ``python -m simulation.blocks --help`` for how to run seeds.
 """

@@ -169,8 +169,7 @@ class Store:
         self._changed(name)
 
     def delete_if_damaged(self, name: str) -> BlockRef | None:
-        """Quarantine the block if it is damaged, and return its reference; otherwise return
-        None."""
+        """Quarantine a block and return its reference if it is damaged, else return None."""
         file = self._disk.files.get(name)
         if file is None or file.sound:
             return None

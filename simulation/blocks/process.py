@@ -173,8 +173,7 @@ class BlockProcess(MemberProcess):
             self.store.delete_prefix(prefix)
 
     def knows_end_of(self, name: str) -> bool:
-        """Return whether the node knows that the block's job has finished, and so must delete
-        it."""
+        """Return whether the node knows that it must delete this block of a finished job."""
         blocks = self.disk.ends.get(names.job_of(name))
         return blocks is not None and (blocks or names.is_temporary(name))
 

@@ -71,8 +71,7 @@ class BlockWorld(DiskWorld):
     def store_block(
         self, name: str, data: bytes, look_up: Callable[[Identifier], Procedure[tuple[Member, ...]]]
     ) -> VirtualProcess[BlockRef]:
-        """Store a block, retrying for a limited time like a real node
-        (``dht/blocks/service.py``)."""
+        """Store a block, retrying for a limited time as ``dht/blocks/service.py`` does."""
         ref = BlockRef(name, len(data), digest_of(data))
         self.blocks.history(ref, data)
         deadline_us = self.now_us + int(STORE_S_MAX * SECOND_US)

@@ -51,8 +51,7 @@ class StaticRing:
         self.rings = {ring.me.address: ring for ring in rings}
 
     def kill(self, share: float, draws: RandomStream) -> set[Member]:
-        """Kill each member with probability ``share``, sparing at least one, and return the
-        dead."""
+        """Kill each member with probability ``share`` (but never all), and return the dead."""
         dead = {member for member in self.circle.members if draws.chance(share)}
         if len(dead) == len(self.circle.members):
             dead.pop()

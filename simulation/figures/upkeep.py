@@ -34,8 +34,10 @@ COLUMNS = (
     *("members", "list", "session s", "seconds", "messages each s", "bytes each s", "fingers"),
     *("Neighbours", "Route", "other"),
 )
-"""Columns of the maintenance table. The last three are bytes per second, for ``Neighbours``
-replies, ``Route`` replies and all other messages.
+"""Columns of the maintenance table.
+
+The last three are bytes per second: for ``Neighbours`` replies, ``Route`` replies, and all other
+messages.
 """
 
 

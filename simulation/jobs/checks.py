@@ -218,8 +218,7 @@ class ListedParts:
         self._epochs: dict[tuple[int, int], int] = {}
 
     def check(self, stream: PartStream, epoch: int) -> None:
-        """Check that a master lists all parts of earlier masters, unchanged and without
-        overlaps."""
+        """Check that a master lists all earlier masters' parts, unchanged and disjoint."""
         ready = {part.span.place: part for part in stream.ready if part.span is not None}
         assert len(ready) == len(stream.ready), "a part is listed twice, or without its place"
         for position, part in ready.items():

@@ -41,8 +41,7 @@ class SimulatedPieces:
         self._calls_counted = 0
 
     def hand_over(self, answered: int) -> None:
-        """Emit a partial output for the first ``answered`` records, except those already
-        emitted."""
+        """Emit a partial output for the first ``answered`` records, skipping emitted ones."""
         end = self._run.records.start + answered
         if not (self._pieces_left and self._mapping.first < end < self._run.records.stop):
             return

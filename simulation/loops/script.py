@@ -67,8 +67,7 @@ class SimulatedScript:
         self.world.time.at(int(seconds * SECOND_US), self, action)
 
     def read(self) -> None:
-        """Consume the available results, stopping when the body of the ``for`` loop starts to
-        run."""
+        """Consume the available results until the body of the ``for`` loop has to run."""
         while not self._is_in_body:
             loop = self.loops[self._taken % len(self.loops)]
             if not loop.take():
@@ -116,8 +115,7 @@ class SimulatedLoop:
         self._added = self._taken = self._in_hand = 0
 
     def take(self) -> bool:
-        """Consume one item's outcome, or return False if none is ready. Starts the loop if
-        needed."""
+        """Consume one outcome, or return False if none is ready. The first call starts the loop."""
         if self.judge.is_over:
             return False
         if not self._has_begun:

@@ -37,8 +37,7 @@ LARGE_RESULT_BYTES = 2000
 
 
 class WorkerWitness(Protocol):
-    """Interface through which a loop's workers report their activity to the judge
-    (``judge.py``)."""
+    """Interface through which a loop's workers report their activity to the judge."""
 
     plan: ItemsPlan
 
@@ -252,8 +251,7 @@ class SimulatedLane(LoopWorker):
             self.pool.end(self, MapOutput("", (), Counts(calls_started=self._started)))
 
     def _take_feeds(self) -> bool:
-        """Process the pending messages from the script, and return whether the stream must
-        close."""
+        """Process the script's pending messages, and return whether the stream must close."""
         if self.pool.queue.keeps_others_waiting(self.task.job):
             self._link.end_if_idle()
         is_ending = False

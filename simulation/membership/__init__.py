@@ -1,6 +1,8 @@
-"""Measure the quality of the failure detector and of the membership view.
+"""Experiments on the failure detector and the membership view, using the ring simulator.
 
-suspicion.py    false deaths under pauses, one-way links and loss, compared with plain SWIM
-view.py         lookups with one hop while members come and go
-healing.py      recovery from wrong verdicts, partitions, and deaths while a ring starts
+``python -m simulation.membership CLAIM`` runs one of them::
+
+    suspicion.py    false deaths under pauses, one-way links and loss, compared with plain SWIM
+    view.py         the fraction of one-hop lookups under churn
+    healing.py      recovery from false verdicts, partitions, and deaths during startup
 """

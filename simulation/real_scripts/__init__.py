@@ -1,6 +1,6 @@
-"""Real scripts that run loops on a ring of real processes, and are killed, stopped or cancelled.
+"""A chaos test that kills, stops and cancels real scripts while they run loops on a real ring.
 
-Nothing is simulated here, so a seed repeats the plans, but not the run. ``plan.py`` draws the
-scripts of a round, ``script.py`` is their program, ``run.py`` starts them and injects the faults,
-and ``judge.py`` checks the logs that they and their calls have written.
+Nothing is simulated here, so a seed reproduces the plans but not their timing. ``plan.py``
+generates the plans for a round, ``script.py`` is the program that each script runs, ``run.py``
+starts the scripts and injects the faults, and ``judge.py`` checks the resulting logs.
 """

@@ -1,5 +1,4 @@
-"""The program that each test script runs: ``python NAME.py ADDRESS``, with its plan in
-``NAME.json``.
+"""The program of each test script: ``python NAME.py ADDRESS``, with its plan in ``NAME.json``.
 
 This file is copied and run like a user's script, so it imports nothing from its own package, and
 its functions are pickled by value. The script and its calls append these events to ``NAME.log``:

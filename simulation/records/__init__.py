@@ -1,14 +1,15 @@
-"""Simulate records under faults, on one thread and in virtual time; one seed decides everything.
+"""A deterministic simulator of replicated records under faults, in one thread and in virtual time.
 
-The simulator runs the acceptors and proposers of ``records`` unchanged. Read it in this order::
+It runs the acceptors and proposers of ``map_reduce.dht.records`` unchanged. Read the modules in
+this order::
 
-    plan.py             the events of a run, as data: operations, changes of members, faults
-    world.py            the nodes of a record, and their disks
-    judge.py            checks the invariants of records after every step
-    run.py              carries out and judges a plan
-    explore.py          every order in which a few proposers and replicas can act
-    mutants.py          the protocol without one of its rules, to prove that the judge finds errors
+    plan.py      generates a run's events: operations, reconfigurations and faults
+    world.py     the nodes that replicate a record, and their disks
+    judge.py     checks the protocol's invariants after every step
+    run.py       runs a plan and checks the outcome
+    explore.py   a model checker for every interleaving of a few proposers and replicas
+    mutants.py   variants that each omit one rule, to prove that the judge detects bugs
 
-``map_reduce/testing/linearizability.py`` checks histories.
-``python -m simulation.records --help`` shows how to run seeds.
+``map_reduce/testing/linearizability.py`` checks the histories. See
+``python -m simulation.records --help`` for how to run seeds.
 """

@@ -237,8 +237,7 @@ class Explorer:
         return self._numbers[key]
 
     def _wait(self, number: int, history: int) -> PendingRequests:
-        """Return a proposer's outstanding requests, by replaying its history. The result is
-        cached."""
+        """Replay a proposer's history to find its outstanding requests, and cache the result."""
         key = number, history
         if key not in self._paused:
             sent: list[Replies] = []

@@ -80,8 +80,7 @@ class RecordJudge:
             raise Violation(f"Q4: {replica} promised {promised} and has forgotten it")
 
     def buries(self, replica: Replica) -> None:
-        """Check that the record's deletion is committed before a replica discards its state
-        (Q7)."""
+        """Check that a replica buries a record only after the deletion is committed (Q7)."""
         if self._strict and not self.latest[1].deleted:
             raise Violation(f"Q7: {replica} buries a record that is not deleted")
 

@@ -17,8 +17,7 @@ from map_reduce.messages.records import Ballot, Config, RecordState, Replica
 
 
 class SkipsIdentityWrite(Proposer):
-    """A mutant that reconfigures from a state that it has read but not committed by rewriting
-    it."""
+    """A mutant that reconfigures without first committing the state that it has read."""
 
     def _committed(self, record: Record) -> RecordProcedure[RecordState]:
         held: HeldAnswers = {}
@@ -56,8 +55,7 @@ class UnitedMajority(Proposer):
 
 
 class CurrentSuccessors(Proposer):
-    """A mutant whose quorum is a majority of the nodes that it believes to succeed the record's
-    key."""
+    """A mutant that forms quorums from the key's presumed successors, not the record's members."""
 
     view: Config = ()
 
@@ -66,8 +64,7 @@ class CurrentSuccessors(Proposer):
 
 
 class BackAndForth(Proposer):
-    """A mutant that rolls back another node's unfinished reconfiguration instead of completing
-    it."""
+    """A mutant that rolls back another node's unfinished reconfiguration, not completing it."""
 
     def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
         return (joint.configs[0],)
@@ -83,10 +80,9 @@ class BlindRetry(Proposer):
 
 
 class LaterWrite(Proposer):
-    """A mutant that skips phase 1 for its next write, but uses a new ballot instead of the next
-    step.
+    """A mutant that uses a new ballot, not the next step, for a write that skips phase 1.
 
-    This leaves a gap in which another proposer's ballot can fall.
+    This leaves a gap into which another proposer's ballot can fall.
     """
 
     def _next_step(self, ballot: Ballot) -> Ballot:

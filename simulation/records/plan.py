@@ -139,8 +139,7 @@ def _draw_changes(
 
 
 def _draw_end(draws: RandomStream, nodes: int) -> list[RecordAct]:
-    """Generate one or more concurrent deletions of the record, followed by burials on some
-    nodes."""
+    """Generate one or more concurrent deletions, followed by burials on some nodes."""
     at_us = SPAN_US // 2 + draws.below(SPAN_US // 3)
     acts = [RecordAct(at_us, "delete", (draws.below(nodes),))]
     for _ in range(draws.within(0, 2)):

@@ -298,8 +298,7 @@ class RecordRun:
         self.outcome.work[f"{kind} {status}"] += 1
 
     def _use_lease(self, process: ReplicaProcess, act: RecordAct) -> None:
-        """Read, take over or write under the lease, using the node's last seen epoch, even if
-        stale."""
+        """Run a lease operation with the last epoch that the node saw, even if it is stale."""
         proposer = process.proposer
         record = self._world.record
         epoch = self._epoch_seen.get(process.number, 0)
@@ -331,8 +330,7 @@ class RecordRun:
             raise Violation(f"Q5: a master of epoch {epoch} committed in epoch {lease.epoch}")
 
     def _after_quiet(self) -> None:
-        """After the last fault, check that every node can read the record if a majority
-        survives."""
+        """Check that all nodes can read the record after the faults, if a majority survives."""
         world = self._world
         world.crash_chance = 0.0
         self._quiet = True

@@ -1,19 +1,19 @@
-"""Simulate a ring under faults, on one thread and in virtual time; one seed decides everything.
+"""A deterministic simulator of a Chord ring under faults, in one thread and in virtual time.
 
-The simulator runs the procedures of ``map_reduce.dht.ring`` unchanged. Read it in this order::
+It runs the procedures of ``map_reduce.dht.ring`` unchanged. Read the modules in this order::
 
-    plan.py        the events of a run, as data: joins, lookups, faults
-    judge.py       checks the invariants after every step, and after quiet
+    plan.py        generates a run's events: joins, lookups and faults
+    judge.py       checks the invariants after every step, and after the last fault
     detectors.py   failure detectors that are never wrong
     process.py     one node, with its maintenance loop
-    settled.py     a ring in its state after a long quiet time, without the way there
-    trace.py       messages and states as readable lines
-    world.py       all members
-    run.py         carries out and judges a plan
-    mutants.py     the protocol without one of its rules, to prove that the judge finds errors
+    settled.py     builds a converged ring directly, without simulating the joins
+    trace.py       formats messages and states for traces
+    world.py       all members and their network
+    run.py         runs a plan and checks the outcome
+    mutants.py     variants that each omit one rule, to prove that the judge detects bugs
 
-``explore.py`` checks every interleaving of a small ring instead, with the states of
-``small_member.py`` and the steps of ``small_ring.py``.
+``explore.py`` is a model checker that tries every interleaving of a small ring instead, using the
+states of ``small_member.py`` and the steps of ``small_ring.py``.
 
-``python -m simulation --help`` shows how to run seeds.
+See ``python -m simulation --help`` for how to run seeds.
 """

@@ -65,8 +65,7 @@ class PerfectDetector(FailureDetector):
 
 
 class OracleDetector(PerfectDetector):
-    """A failure detector that knows of each death immediately, by consulting the simulated
-    world."""
+    """A failure detector that knows of each death immediately, by inspecting the simulation."""
 
     def __init__(self, is_up: Callable[[Member], bool]) -> None:
         self._is_up = is_up

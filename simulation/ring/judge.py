@@ -89,8 +89,7 @@ class FalseDeath(NamedTuple):
 
 
 class RingJudge:
-    """Checks the ring's invariants as a simulation runs, and compares the ring with the ideal
-    one."""
+    """Checks a simulated ring's invariants, and compares the ring with the ideal one."""
 
     def __init__(self, world: JudgedRing) -> None:
         self._world = world
@@ -230,8 +229,7 @@ class RingJudge:
             yield from _view_flaws(ring, circle)
 
     def wrong_fingers(self) -> list[str]:
-        """Describe the first few members whose finger tables differ from those of the ideal
-        ring."""
+        """Describe the first few members whose fingers differ from those of the ideal ring."""
         circle = self.circle()
         wrong = (
             f"the fingers of {process.ring.me} are not right"
@@ -255,8 +253,7 @@ class RingJudge:
         return self.has_closed_over(None)
 
     def has_closed_over(self, member: Member | None) -> bool:
-        """Return whether all other members have the correct neighbours for a ring without
-        ``member``."""
+        """Return whether all members have the correct neighbours for a ring without ``member``."""
         near = [
             Neighbours(state.member, state.predecessor, state.successors[:1])
             for state in self.ring().values()

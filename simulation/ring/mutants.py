@@ -25,8 +25,7 @@ class UntruncatedLists(RingMember):
 
 
 class AdoptsUnasked(RingMember):
-    """A mutant that adopts its successor's predecessor without querying it, as published in
-    2001."""
+    """A mutant that adopts its successor's predecessor without querying it (Chord, 2001)."""
 
     def _adopt(self, nearer: Member) -> Procedure[bool]:
         self.successors = self._list_from(nearer, self.successors)

@@ -13,8 +13,7 @@ SEED_ADDRESSES = 3
 
 
 class RingActKind:
-    """Kinds of plan events for a ring. The comments give each event's ``nodes``, as node
-    numbers."""
+    """Kinds of plan events for a ring. The comments give the numbers in each event's ``nodes``."""
 
     # (node,): the node creates the ring.
     CREATE = "create"

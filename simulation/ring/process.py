@@ -136,8 +136,7 @@ class MemberProcess(Host):
         self.run(self.ring.leave(), lambda _, __: self.left())
 
     def left(self) -> None:
-        """Exit the process. Called after the member has notified its neighbours that it is
-        leaving."""
+        """Exit the process, once the member has notified its neighbours of its departure."""
         self.up = False
 
     def stepped(self, message: object) -> None:

@@ -42,8 +42,7 @@ class Circle:
         return bisect_left(self._places, target) % len(self.members)
 
     def behind(self, member: Member) -> tuple[Member, ...]:
-        """Return the other members clockwise from ``member``, or all of them if it is not
-        included."""
+        """Return the other members clockwise from ``member``, or all if it is not a member."""
         index = self.place_of(member.identifier) if self.members else 0
         others = (*self.members[index + 1 :], *self.members[:index])
         return others if self.members[index : index + 1] == [member] else tuple(self.members)

@@ -175,8 +175,7 @@ def _known_deaths(member: RingMember) -> frozenset[Member]:
 def _apply_event(
     member: RingMember, stabilize: Stabilize | None, event: MemberEvent
 ) -> tuple[Stabilize | None, Ask | None]:
-    """Apply an event, and return the running ``stabilize`` and its new request. Each can be
-    None."""
+    """Apply an event, and return the running ``stabilize`` and its new request, if any."""
     try:
         if event.kind == "handle":
             assert event.message is not None

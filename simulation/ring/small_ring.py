@@ -160,8 +160,7 @@ class SmallRing:
         self._ideal: dict[SmallState, bool] = {}
 
     def start(self) -> SmallState:
-        """Return the initial state: a single member or, with ``settled``, the complete ideal
-        ring."""
+        """Return the initial state: one member or, with ``settled``, the whole ideal ring."""
         members = self._members if self._settled else self._members[:1]
         state = [OUTSIDE] * len(self._members)
         for i, member in enumerate(members):
@@ -181,8 +180,7 @@ class SmallRing:
         return index_by_member([self._places.values[p] for p in self._shape(state) if p >= 0])
 
     def wrong_in(self, state: SmallState) -> list[str]:
-        """Describe the violated invariants. With wrong drops, only eventual healing is
-        guaranteed."""
+        """Describe the violated invariants. With wrong drops, only healing is guaranteed."""
         if self._wrong_drops:
             return []
         shape = self._shape(state)
@@ -291,8 +289,7 @@ class SmallRing:
         return state if wrongly else self._advance(state, i)
 
     def _advance(self, state: SmallState, i: int, doubted: bool = False) -> SmallState:
-        """Deliver member ``i``'s pending request and its response, and run until its next
-        request."""
+        """Deliver member ``i``'s request and the response, and run until its next request."""
         live = self._lives.values[state[i]]
         if live.asks < 0:
             return state
@@ -350,8 +347,7 @@ class SmallRing:
         return number, self._messages.number(reply, reply)
 
     def _after_event(self, number: int, event: MemberEvent) -> int:
-        """Return a member's id after an event other than a response. A response in transit is
-        kept."""
+        """Return a member's id after a non-response event, keeping any response in transit."""
         key = (number, event)
         if (known := self._after_events.get(key)) is None:
             after = self._intern(self._replayer.after(self._local(number), event))
