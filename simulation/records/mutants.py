@@ -64,7 +64,7 @@ class CurrentSuccessors(Proposer):
 
 
 class BackAndForth(Proposer):
-    """A mutant that rolls back another node's unfinished reconfiguration, not completing it."""
+    """A mutant that undoes another node's unfinished reconfiguration instead of finishing it."""
 
     def _way_out(self, joint: RecordState) -> tuple[Config, ...]:
         return (joint.configs[0],)

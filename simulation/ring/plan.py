@@ -48,8 +48,8 @@ class RingRunSettings:
 
     Attributes:
         placed: the number of members that start as an ideal ring. The others join during the run.
-        view_max: the maximum size of each membership view. Views dominate the memory of large
-            rings.
+        view_max: the maximum size of each membership view. In large rings, the views
+            need a lot of memory.
         accurate: if true, the failure detectors are oracles, crashes respect the protocol's
             assumptions, and the invariants are checked after every step. Otherwise the production
             detector uses timeouts, any fault can occur, and the ring must become ideal again once
