@@ -1,7 +1,7 @@
-"""An argparse action for flags whose value decides the answer of a command.
+"""An argparse action for flags that affect a command's result, and so must have only one value.
 
-``StoreOnce`` is internal, but must stay importable from here: the examples of released versions
-import it, and users have copied them.
+``StoreOnce`` is internal, but must stay importable from this module: the examples of released
+versions import it, and users have copied those examples.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import Any
 
 
 class StoreOnce(argparse.Action):
-    """Stores a flag's value, and refuses a second, different one.
+    """An argparse action that stores a flag's value, and rejects a second, different value.
 
-    By default argparse keeps only the last value, so ``--map a --map b`` would drop ``a``.
+    By default argparse keeps only the last value, so ``--map a --map b`` would silently drop ``a``.
     """
 
     _parsed: argparse.Namespace | None = None
-    """The namespace that has a value from the command line, and not the default."""
+    """The namespace in which this action last stored a value. Others still hold the default."""
 
     def __call__(
         self,

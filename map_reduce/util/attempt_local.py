@@ -1,4 +1,4 @@
-"""Like a thread-local value, but shared by all threads of one attempt."""
+"""Attempt-local storage: like thread-local storage, but shared by all threads of one attempt."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ T = TypeVar("T")
 
 
 class AttemptLocal(Generic[T]):
-    """A value for each thread that runs an attempt.
+    """Storage with a separate value for each thread that runs an attempt.
 
-    A worker process has one such thread, and the threads that user code starts share its value. If
-    attempts run in several threads of one process, other threads have none. A call that runs beside
-    others has a value of its own, in its context.
+    A worker process has one such thread, and any threads that user code starts share its value. If
+    several attempts run in threads of the same process, the value is ambiguous in all other
+    threads. A call that runs concurrently with other calls has its own value, in a context
+    variable.
     """
 
     def __init__(self, ambiguity_error: Callable[[], MapReduceError]) -> None:
@@ -28,10 +29,13 @@ class AttemptLocal(Generic[T]):
         self.of_call: ContextVar[T | None] = ContextVar("the value of a call", default=None)
 
     def find(self) -> T | None:
-        """Return the value of this thread; None outside of attempts. The caller holds the lock.
+        """Return the current thread's value, or None outside an attempt.
+
+        The caller must hold the lock.
 
         Raises:
-            MapReduceError: the thread can belong to several attempts.
+            MapReduceError: several attempts are running, and the thread could belong to any of
+                them.
         """
         value = self.of_call.get()
         if value is None:
@@ -44,12 +48,13 @@ class AttemptLocal(Generic[T]):
 
     @contextmanager
     def bind(self, value: T) -> Iterator[T]:
-        """Give this thread, and the threads that it has started, the value."""
+        """Set the value for the current thread, and for the threads it starts, within a block."""
         thread_id = threading.get_ident()
         with self.lock:
             outer = self._values.get(thread_id)
             self._values[thread_id] = value
-        outer_call = self.of_call.set(None)  # a call in the script can run a job of its own
+        # A call in the script can run a nested job, which must not see the outer call's value.
+        outer_call = self.of_call.set(None)
         try:
             yield value
         finally:

@@ -1,4 +1,4 @@
-"""Waits for the results of ``async def`` functions in code that has no event loop of its own."""
+"""Runs ``async def`` functions to completion from synchronous code."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from typing import Any
 
 
 class BlockingCaller:
-    """Calls functions on one event loop, since the clients of services are bound to one."""
+    """Calls sync or async functions, and blocks until their results are available.
+
+    All calls share one event loop, because async API clients are bound to a single loop.
+    """
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function, and await its result if need be. An async generator gives a list."""
+        """Call a function, and await its result if needed. Collect an async generator in a list."""
         result = function(*arguments)
         if not isinstance(result, Awaitable | AsyncIterator):
             return result
@@ -25,23 +28,25 @@ class BlockingCaller:
         return self._wait(self._loop, _finish(result))
 
     def close(self) -> None:
-        """Cancel the tasks that calls have left behind, and close the event loop."""
+        """Cancel any asyncio tasks that are still pending, and close the event loop."""
         if self._loop is not None:
             with closing(self._loop):
                 self._wait(self._loop, _cancel_other_tasks())
 
     @staticmethod
     def _wait(loop: asyncio.AbstractEventLoop, awaited: Awaitable[Any]) -> Any:
-        """Run an event loop that is not running, until the result is there."""
+        """Run an idle event loop until ``awaited`` completes, and return the result."""
         if not _has_running_loop():
             return loop.run_until_complete(awaited)
-        with ThreadPoolExecutor(1) as other_thread:  # as in a notebook
+        # This thread already runs an event loop, as in a notebook, so it cannot run a second one.
+        with ThreadPoolExecutor(1) as other_thread:
             run = contextvars.copy_context().run
             return other_thread.submit(run, loop.run_until_complete, awaited).result()
 
 
 def call_and_wait(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Make a single call as :class:`BlockingCaller` does."""
+    """Call a sync or async function on a temporary :class:`BlockingCaller`, and return the
+    result."""
     with closing(BlockingCaller()) as caller:
         return caller.call(function, *arguments)
 

@@ -1,11 +1,10 @@
-"""Answers questions about bytecode: which globals, imports and arguments does code use, and what
-does it set?
+"""Bytecode analysis: finds the globals, imports and arguments that code uses, and what it assigns.
 
-Instructions change with each version of Python, so no other module reads them. This one leaves the
-decoding to :mod:`dis`, and uses the values that ``dis`` reports. Raw bytes only tell it quickly
-which operations there are.
+Instructions change with every Python version, so this is the only module that reads them. It relies
+on :mod:`dis` for decoding and for argument values. Raw bytes are used only to check quickly which
+opcodes are present.
 
-A function reads one code object, unless it says that it includes the code that is defined in it.
+Each function analyses a single code object, unless its docstring says that it includes nested code.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ _AROUND_IMPORTS = (
     *("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT", "IMPORT_", "SWAP", "ROT_TWO"),
     *("STORE_FAST", "STORE_DEREF", "STORE_GLOBAL", "POP_TOP"),
 )
-"""The beginnings of the names of the instructions that start a function, or make up an import."""
+"""Opcode name prefixes that can occur in a function's prologue or in an import statement."""
 
 IMPORTING_FUNCTIONS = frozenset(("import_module", "__import__"))
 
 _FUNCTION_FLAG = 0x1
 
 _SPECIAL_FLAGS = 0x4 | 0x8 | 0x20 | 0x80 | 0x200
-"""The code has ``*args`` or ``**kwargs``, or is a generator or a coroutine."""
+"""Code flags for ``*args``, ``**kwargs``, generators and coroutines."""
 
 _IGNORED_FLAGS = 0x10 | 0x1000000 | 0x4000000
-"""The code is nested, its annotations are postponed, it has a docstring."""
+"""Code flags that comparisons ignore: nested code, postponed annotations, and has a docstring."""
 
 _GLOBAL_ACCESSES = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")
 _CONSTANT_LOADS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
@@ -57,7 +56,7 @@ _EXITS = (_RETURN, "RETURN_CONST", "RAISE_VARARGS", "YIELD_")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 
 _FILLERS = ("NOP", "NOT_TAKEN")
-"""Operations that do nothing. The compiler leaves some of them for the sake of line numbers."""
+"""No-op instructions. The compiler keeps some of them to preserve line numbers."""
 
 _JOINED = {
     "LOAD_FAST_LOAD_FAST": ("LOAD_FAST", "LOAD_FAST"),
@@ -65,23 +64,23 @@ _JOINED = {
     "STORE_FAST_LOAD_FAST": ("STORE_FAST", "LOAD_FAST"),
     "STORE_FAST_STORE_FAST": ("STORE_FAST", "STORE_FAST"),
 }
-"""Pairs of operations that the compiler joins if they are on one line."""
+"""Superinstructions, each with the two operations that the compiler fuses if they share a line."""
 
 _KEY_BYTES_MAX = 80
-"""The longest code of a key in ``table[key] = value`` that is followed to the assignment."""
+"""Maximum bytecode length of the key expression for ``table[key] = value`` to be recognised."""
 
 _global_names_cache: WeakKeyDictionary[types.CodeType, Mapping[str, None]] = WeakKeyDictionary()
 
 
 class ImportStatement(NamedTuple):
-    """An import statement: ``level`` counts the dots before the name."""
+    """An import statement found in bytecode. ``level`` is the number of leading dots."""
 
     level: int
     name: str
     names: tuple[str, ...]
 
     def modules(self, package: str) -> Iterator[str]:
-        """Yield the modules that the statement could import, each with the packages above it."""
+        """Yield the modules that the statement could import, including their parent packages."""
         base = self.name
         if self.level:
             above = package.rsplit(".", self.level - 1)[0]
@@ -92,34 +91,38 @@ class ImportStatement(NamedTuple):
 
 
 class NameUse(enum.Enum):
-    """What code does with a dotted name."""
+    """How code uses a dotted name such as ``a.b.c``."""
 
     READS = enum.auto()
-    """It may call a method of that name."""
+    """The code reads the name, possibly to call a method."""
     CHANGES_ITEM = enum.auto()
     SETS = enum.auto()
-    """It assigns to the last attribute, or deletes it."""
+    """The code assigns or deletes the last attribute of the dotted name."""
     SETS_BY_NAME = enum.auto()
-    """It passes the object to ``setattr`` or ``vars``, or takes its ``__dict__``."""
+    """The code passes the object to ``setattr`` or ``vars``, or accesses its ``__dict__``."""
     ALIASES = enum.auto()
-    """It gives the object another name, and may change the object through that one."""
+    """The code binds the object to another name, through which it might modify the object."""
 
 
 class CodeFacts(NamedTuple):
-    """What code does, without its file, its line numbers and its docstring."""
+    """A summary of a code object that excludes its file name, line numbers and docstring."""
 
     outline: tuple[Any, ...]
-    """All but the constants, as plain data. It must not change: keys of the cache depend on it."""
+    """The operations and signature as plain data, without the constants.
+
+    Cache keys depend on this format, so it must not change.
+    """
     constants: tuple[Any, ...]
     words: frozenset[str]
-    """The names and the strings that it uses."""
+    """The names and string constants that the code uses."""
     paths: tuple[tuple[str, ...], ...]
-    """The globals that it reads, each with the attributes that it takes at once: ``a.b.c``."""
+    """The globals that the code reads, each with its chain of attribute accesses: ``a.b.c``."""
     imported: tuple[str | None, ...]
-    """The names that it passes to ``import_module``; None for one that is computed."""
+    """The module names that the code passes to ``import_module``, with None for a computed name."""
 
 
-@functools.lru_cache(maxsize=32)  # it is slow, and several questions follow each other
+# Decoding is slow, and the same code object is often analysed several times in a row.
+@functools.lru_cache(maxsize=32)
 def _decode(code: types.CodeType) -> Sequence[dis.Instruction]:
     return [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
 
@@ -129,12 +132,12 @@ def _has_imports(code: types.CodeType) -> bool:
 
 
 def _variables_of(step: dis.Instruction) -> tuple[str, ...]:
-    """Return the variable of an instruction, or the two of a joined one."""
+    """Return the variable that an instruction accesses, or both variables of a superinstruction."""
     return step.argval if type(step.argval) is tuple else (step.argval,)
 
 
 def inner_code(code: types.CodeType) -> Iterator[types.CodeType]:
-    """Yield the code object and all code objects that are defined in it."""
+    """Yield a code object and, recursively, all code objects nested in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
@@ -142,12 +145,12 @@ def inner_code(code: types.CodeType) -> Iterator[types.CodeType]:
 
 
 def is_function_body(code: types.CodeType) -> bool:
-    """Whether this is the code of a function, and not that of a module or a class."""
+    """Return whether a code object belongs to a function, rather than to a module or class body."""
     return bool(code.co_flags & _FUNCTION_FLAG)
 
 
 def global_names(code: types.CodeType) -> Mapping[str, None]:
-    """Return the names of the globals that this code uses, and all code that is defined in it."""
+    """Return the names of the globals that a code object uses, including in nested code."""
     names = _global_names_cache.get(code)
     if names is None:
         steps = (step for part in inner_code(code) for step in _decode(part))
@@ -157,14 +160,17 @@ def global_names(code: types.CodeType) -> Mapping[str, None]:
 
 
 def uses_argument(code: types.CodeType, name: str) -> bool:
-    """Whether a function, or code that is defined in it, names this argument."""
+    """Return whether a function, or any code nested in it, refers to the argument ``name``."""
     return name in code.co_cellvars or any(
         name in _variables_of(step) for step in _decode(code) if "FAST" in step.opname
     )
 
 
 def has_loop(code: types.CodeType) -> bool:
-    """Whether the code jumps back. Since Python 3.12, an ``except`` clause can do that too."""
+    """Return whether the code contains a backward jump.
+
+    Since Python 3.12, an ``except`` clause can also compile to a backward jump.
+    """
     return any(step.opcode in _JUMPS and step.argval <= step.offset for step in _decode(code))
 
 
@@ -173,14 +179,14 @@ def has_calls(code: types.CodeType) -> bool:
 
 
 def has_arithmetic(code: types.CodeType) -> bool:
-    """Whether code applies an operator to two values. Taking an item does not count."""
+    """Return whether the code applies a binary operator, other than indexing or slicing."""
     names = (operation.name for operation in _list_operations(code))
     taking = ("BINARY_SUBSCR", "BINARY_SLICE")
     return any(name.startswith(("BINARY_", "INPLACE_")) and name not in taking for name in names)
 
 
 def can_set_items(code: types.CodeType) -> bool:
-    """Whether code can put a value into a dict or a list that it received."""
+    """Return whether the code might store a value in a dict or list that was passed to it."""
     methods = {"update", "setdefault", "append", "extend", "insert"}
     return not methods.isdisjoint(code.co_names) or any(
         step.opname.startswith(("STORE_SUBSCR", "STORE_SLICE", "INPLACE_"))
@@ -190,8 +196,10 @@ def can_set_items(code: types.CodeType) -> bool:
 
 
 def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
-    """Whether two functions without constants differ only in their own names and in those of their
-    local variables."""
+    """Return whether two functions are identical apart from their names and local variable names.
+
+    Constants are not compared, so the functions must not use any.
+    """
 
     def interface(of: types.CodeType) -> tuple[object, ...]:
         arguments = of.co_argcount, of.co_kwonlyargcount, of.co_flags & ~_IGNORED_FLAGS
@@ -204,8 +212,11 @@ def is_same_function(code: types.CodeType, other: types.CodeType) -> bool:
 
 
 def find_returned_calls(code: types.CodeType) -> list[tuple[str, ...]] | None:
-    """Return the names such as ``a.b`` in a function's statements ``return a.b(…)``, where ``a`` is
-    a global or free variable. None if it can return anything but these and the constant None."""
+    """Return the dotted names of the callees in a function's ``return a.b(…)`` statements.
+
+    ``a`` must be a global or a free variable. Return None if the function can return anything other
+    than the result of such a call or the constant None.
+    """
     steps = _decode(code)
     callees = {}
     for start, step in enumerate(steps):
@@ -226,13 +237,13 @@ def find_returned_calls(code: types.CodeType) -> list[tuple[str, ...]] | None:
 
 
 def is_raise(code: types.CodeType, offset: int) -> bool:
-    """Whether the instruction at this offset is a ``raise`` statement."""
+    """Return whether the instruction at ``offset`` is a ``raise`` statement."""
     return code.co_code[offset] == dis.opmap["RAISE_VARARGS"]
 
 
 @functools.lru_cache(maxsize=256)
 def is_in_place_addition(code: types.CodeType, offset: int) -> bool:
-    """Whether the instruction at this offset is ``+=``."""
+    """Return whether the instruction at ``offset`` is a ``+=`` operation."""
     return any(
         step.opname == "INPLACE_ADD" or (step.opname, step.argrepr) == ("BINARY_OP", "+=")
         for step in _decode(code)
@@ -242,7 +253,7 @@ def is_in_place_addition(code: types.CodeType, offset: int) -> bool:
 
 @functools.lru_cache(maxsize=1 << 14)
 def find_imports(code: types.CodeType) -> tuple[ImportStatement, ...]:
-    """Return the import statements, lazy ones included."""
+    """Return the import statements in a code object, including lazy imports."""
     steps = _decode(code) if _has_imports(code) else []
     return tuple(
         _read_import(steps, at) for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"
@@ -250,8 +261,10 @@ def find_imports(code: types.CodeType) -> tuple[ImportStatement, ...]:
 
 
 def find_leading_imports(code: types.CodeType) -> Iterator[str]:
-    """Yield the modules that every call of a function imports: those of the absolute imports with
-    which it begins, outside of any ``try``."""
+    """Yield the modules that a function imports on every call.
+
+    These come from the absolute imports at the start of its body, outside any ``try`` block.
+    """
     steps = _decode_leading(code) if _has_imports(code) else []
     for at, step in enumerate(steps):
         if not step.opname.startswith(_AROUND_IMPORTS):
@@ -263,8 +276,10 @@ def find_leading_imports(code: types.CodeType) -> Iterator[str]:
 
 
 def find_leading_globals(code: types.CodeType) -> Iterator[tuple[tuple[str, ...], bool]]:
-    """Yield the names such as ``a.b.c`` that begin with a global and that every call of a function
-    reads, each with whether the function is certain to call it."""
+    """Yield the dotted global names, such as ``a.b.c``, that a function reads on every call.
+
+    Each name is paired with a flag that says whether the function is certain to call it.
+    """
     steps = _decode_leading(code)
     for start, step in enumerate(steps):
         if step.opname == "LOAD_GLOBAL":
@@ -280,8 +295,8 @@ def _skip_attributes(steps: Sequence[dis.Instruction], at: int) -> int:
 
 
 def _find_call(steps: Sequence[dis.Instruction], start: int, end: int) -> int | None:
-    """Return the position of the call whose result replaces the value that these steps load."""
-    # The depth of the stack, from this value on. It can include a second slot, for the call.
+    """Return the index of the instruction that calls the value loaded by ``steps[start:end]``."""
+    # Track the stack depth relative to the loaded value. Loading a callable can push two slots.
     depth = loaded = sum(dis.stack_effect(step.opcode, step.arg) for step in steps[start:end])
     for at, step in enumerate(steps[end:], end):
         depth += dis.stack_effect(step.opcode, step.arg)
@@ -294,7 +309,8 @@ def _find_call(steps: Sequence[dis.Instruction], start: int, end: int) -> int | 
 def _decode_leading(code: types.CodeType) -> Sequence[dis.Instruction]:
     """Return the instructions before the first branch, loop, ``try``, ``with`` or ``yield``."""
     steps = _decode(code)
-    # From Python 3.11 on, `try` has no instruction. A generator has a handler of another kind.
+    # Since Python 3.11, `try` compiles to an exception table entry instead of an instruction.
+    # Generators have an implicit entry too, but its handler does not start with PUSH_EXC_INFO.
     handlers = {step.offset for step in steps if step.opname == "PUSH_EXC_INFO"}
     table = getattr(dis.Bytecode(code), "exception_entries", ()) if handlers else ()
     tried_from = min((row.start for row in table if row.target in handlers), default=math.inf)
@@ -311,8 +327,10 @@ def _read_import(steps: Sequence[dis.Instruction], at: int) -> ImportStatement:
 
 @functools.lru_cache(maxsize=1 << 14)
 def find_imported_variables(code: types.CodeType) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Return the variables that absolute imports set, each with the way to its value: a module,
-    and then attributes."""
+    """Return the variables that absolute imports bind, each with the path to its value.
+
+    A path consists of a module name followed by attribute names.
+    """
     steps = _decode(code) if _has_imports(code) else []
     variables = []
     path: tuple[str, ...] = ()
@@ -320,7 +338,8 @@ def find_imported_variables(code: types.CodeType) -> tuple[tuple[str, tuple[str,
         if step.opname == "IMPORT_NAME":
             statement = _read_import(steps, at)
             path = () if statement.names else (statement.name.partition(".")[0],)
-        elif step.opname == "IMPORT_FROM":  # ``import a.b.c as d`` takes one name after the other
+        elif step.opname == "IMPORT_FROM":
+            # `import a.b.c as d` compiles to one IMPORT_FROM for each name after the first.
             path = (statement.name, step.argval) if statement.names else (*path, step.argval)
         elif step.opname.startswith("STORE_") and path:
             if not statement.level:
@@ -333,10 +352,10 @@ def find_imported_variables(code: types.CodeType) -> tuple[tuple[str, tuple[str,
 def find_dotted_names(
     code: types.CodeType, variables: frozenset[str] = frozenset()
 ) -> tuple[tuple[tuple[str, ...], NameUse], ...]:
-    """Return the names such as ``a.b.c`` that begin with a global, each with its use.
+    """Return the dotted names, such as ``a.b.c``, that start with a global, and how each is used.
 
     Args:
-        variables: local and free variables that count as globals.
+        variables: local and free variables to treat as globals.
     """
     return tuple(dict.fromkeys(_iter_dotted_names(_decode(code), variables)))
 
@@ -344,7 +363,8 @@ def find_dotted_names(
 def _iter_dotted_names(
     steps: Sequence[dis.Instruction], variables: Collection[str]
 ) -> Iterator[tuple[tuple[str, ...], NameUse]]:
-    by_name = -1  # where the first argument of setattr or vars begins
+    # The index of the instruction that starts the first argument of setattr() or vars().
+    by_name = -1
     for start, step in enumerate(steps):
         if (first := _loaded_global(step, variables)) is None:
             continue
@@ -368,7 +388,7 @@ def _iter_dotted_names(
 
 
 def _loaded_global(step: dis.Instruction, variables: Collection[str]) -> str | None:
-    """Return the name of the global, or of one of these variables, that an instruction loads."""
+    """Return the name that an instruction loads, if it is a global or one of ``variables``."""
     if step.opname in ("LOAD_NAME", "LOAD_GLOBAL"):
         return str(step.argval)
     if variables and (step.opname == "LOAD_DEREF" or "LOAD_FAST" in step.opname):
@@ -378,7 +398,8 @@ def _loaded_global(step: dis.Instruction, variables: Collection[str]) -> str | N
 
 
 def _assigned_attribute(steps: Sequence[dis.Instruction], at: int) -> str | None:
-    """Return the attribute that code which has just loaded an object sets, deletes or adds to."""
+    """Return the attribute of a just-loaded object that is assigned, deleted or updated in
+    place."""
     if steps[at].opname in _ATTRIBUTE_CHANGES:
         return str(steps[at].argval)
     if steps[at].opname in ("COPY", "DUP_TOP") and steps[at + 1].opname in _ATTRIBUTE_LOADS:
@@ -387,10 +408,12 @@ def _assigned_attribute(steps: Sequence[dis.Instruction], at: int) -> str | None
 
 
 def _changes_item(steps: Sequence[dis.Instruction], start: int) -> bool:
-    """Whether code that has just loaded an object changes an item of it, or of an item of it.
+    """Return whether the code assigns or deletes an item, at any depth, of the object it just
+    loaded.
 
-    Other code that ends in the same operation has used the object up before, or loads more after
-    it: ``mine[key] = table[key]`` loads ``mine`` after the item of ``table``.
+    The stack depth distinguishes this from other code that ends in the same instruction. Such code
+    has either consumed the object already, or loads more values after it: ``mine[key] =
+    table[key]`` loads ``mine`` after the item of ``table``.
     """
     end = start
     while steps[end].opname not in _ITEM_CHANGES:
@@ -399,11 +422,13 @@ def _changes_item(steps: Sequence[dis.Instruction], start: int) -> bool:
         end += 1
         if steps[end].offset - steps[start].offset > _KEY_BYTES_MAX:
             return False
-    depth = 1  # of the stack, from this object on
+    # Track the stack depth relative to the loaded object.
+    depth = 1
     for step in steps[start:end]:
         if depth < 1:
             return False
-        if step.opname in ("COPY", "DUP_TOP_TWO") and depth == 2:  # ``table[key] += 1``
+        # An augmented assignment such as `table[key] += 1` duplicates the object and the key.
+        if step.opname in ("COPY", "DUP_TOP_TWO") and depth == 2:
             return True
         depth += dis.stack_effect(step.opcode, step.arg, jump=False)
     return depth == 2
@@ -411,8 +436,10 @@ def _changes_item(steps: Sequence[dis.Instruction], start: int) -> bool:
 
 @functools.lru_cache(maxsize=1 << 14)
 def find_filled_on_demand(code: types.CodeType) -> frozenset[str]:
-    """Return the variables that a function tests and then fills, as in ``if db is None: db = …``;
-    also those of code that is defined in it."""
+    """Return the variables that a function initialises lazily, as in ``if db is None: db = …``.
+
+    Nested code is included.
+    """
     variables: set[str] = set()
     for part in inner_code(code):
         read: set[str] = set()
@@ -426,7 +453,8 @@ def find_filled_on_demand(code: types.CodeType) -> frozenset[str]:
                 tested |= read
             elif step.opname in ("STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"):
                 is_read_again = any(later.argval == step.argval for later in steps[at + 1 :])
-                if is_read_again or {*arguments} <= {"self", "cls"}:  # not a setter
+                # Exclude setters, which take an argument and do not read the variable again.
+                if is_read_again or {*arguments} <= {"self", "cls"}:
                     variables |= tested & {step.argval}
             elif step.opname == "STORE_SUBSCR" and steps[at - 3].argval not in arguments:
                 variables |= tested & {steps[at - 2].argval, steps[at - 1].argval}
@@ -434,7 +462,7 @@ def find_filled_on_demand(code: types.CodeType) -> frozenset[str]:
 
 
 def read_code(code: types.CodeType) -> CodeFacts:
-    """Return the facts that a fingerprint needs."""
+    """Return the summary of a code object from which its fingerprint is computed."""
     steps = _without_class_notes([step for step in _decode(code) if step.opname not in _FILLERS])
     constants = tuple(
         code.co_consts[step.arg or 0] for step in steps if step.opcode in dis.hasconst
@@ -449,7 +477,7 @@ def read_code(code: types.CodeType) -> CodeFacts:
 
 
 def _without_class_notes(steps: list[dis.Instruction]) -> list[dis.Instruction]:
-    """Leave out how the body of a class stores its docstring and its line number."""
+    """Remove the instructions with which a class body stores its docstring and line number."""
     stores = {
         at
         for at, step in enumerate(steps)
@@ -460,7 +488,7 @@ def _without_class_notes(steps: list[dis.Instruction]) -> list[dis.Instruction]:
 
 
 def _outline(code: types.CodeType, steps: Sequence[dis.Instruction]) -> tuple[Any, ...]:
-    """Return the operations, with their numbers instead of their offsets, and the signature."""
+    """Return the operations and signature of a code object, with offsets converted to indexes."""
     operations: list[tuple[str, Any]] = []
     offsets: list[int] = []
     for step in steps:
@@ -512,16 +540,20 @@ def _iter_imported_by_call(steps: Sequence[dis.Instruction]) -> Iterator[str | N
 
 
 KeyPath = tuple[str | int | None, ...]
-"""The way to a part of a value: positions, and then at most one name. ``()`` is the whole value.
-If it ends with None, nothing in that part is used, only that it is there."""
+"""The path to a part of a value: integer indexes, followed by at most one string key.
+
+``()`` is the whole value. A trailing None means that only the part's existence matters, and not its
+contents.
+"""
 
 
 class PartUse(NamedTuple):
-    """Code uses the part of a value at ``path``.
+    """A use, found in bytecode, of the part of a value at ``path``.
 
     Attributes:
-        callee: if the part is only passed to a function, the global or free variable that has it.
-        argument: the position of the part among the arguments of that call.
+        callee: if the part is only passed to a function, the name of the global or free variable
+            that holds this function.
+        argument: the part's position among the arguments of that call.
     """
 
     path: KeyPath
@@ -531,12 +563,13 @@ class PartUse(NamedTuple):
 
 
 class _Operation(NamedTuple):
-    """An instruction, or half of a joined one, under the same name in all versions of Python.
+    """An instruction, or half of a superinstruction, with a name that is the same on all Pythons.
 
     Attributes:
-        operands: if it only replaces some values on the stack by one, their number; else None.
-        moves: the instructions that can come next, each as its distance and the growth of the
-            stack on that way.
+        operands: the number of values that it pops, if its only effect on the stack is to replace
+            them with one value. Otherwise None.
+        moves: its possible successors, each as a relative index and the change in stack depth
+            along that edge.
     """
 
     name: str
@@ -568,15 +601,16 @@ _POSITIONS_MAX = 8
 def find_part_uses(
     code: types.CodeType, variable: str, path: KeyPath = (), ignored: Collection[int] = ()
 ) -> set[PartUse]:
-    """Return all that a function, and the code in it, can do with the value of a variable.
+    """Return every way in which a function, including nested code, can use a variable's value.
 
-    Every instruction that reads the variable counts, wherever it is, so it does not matter whether
-    the variable gets another value. What is not known to take only a part takes the whole. Access
-    through the frame, as by ``locals()``, is not seen.
+    The analysis is conservative. Every instruction that reads the variable counts, wherever it is,
+    so reassigning the variable makes no difference. Any use that is not known to access only a part
+    counts as a use of the whole value. Access through the frame, such as ``locals()``, is not
+    detected.
 
     Args:
-        path: the way to the variable's value, with which all results begin.
-        ignored: the ``loads`` of a :class:`RowUnion`.
+        path: the path to the variable's value, which prefixes every path in the result.
+        ignored: the indexes of operations to ignore, from :attr:`RowUnion.loads`.
     """
     uses: set[PartUse] = set()
     seen: set[tuple[str, KeyPath]] = set()
@@ -594,7 +628,8 @@ def find_part_uses(
             if operation.name == ("LOAD_DEREF" if is_cell else "LOAD_FAST"):
                 if at not in ignored:
                     uses.add(_follow_value(code, operations, at, path, aliases))
-            elif operation.name not in ("LOAD_FAST", "LOAD_ATTR"):  # the first makes a closure
+            elif operation.name not in ("LOAD_FAST", "LOAD_ATTR"):
+                # LOAD_FAST is exempt because, for a cell variable, it only builds a closure.
                 uses.add(PartUse(path))
         for inner in code.co_consts if is_cell else ():
             if isinstance(inner, types.CodeType) and name in inner.co_freevars:
@@ -624,7 +659,8 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
             operands = _OPERANDS.get(name)
             is_checked = operands is not None and len(parts) == 1
             if is_checked and dis.stack_effect(step.opcode, step.arg) != 1 - (operands or 0):
-                operands = None  # it prepares a call
+                # This load pushes an extra slot to prepare for a call.
+                operands = None
             elif name.startswith("BUILD_") and value:
                 operands = None
             if len(parts) > 1:
@@ -637,12 +673,13 @@ def _list_operations(code: types.CodeType) -> Sequence[_Operation]:
 
 
 def _divide(step: dis.Instruction) -> list[tuple[str, Any]]:
-    """Return the name and the value of each operation in an instruction."""
+    """Split an instruction into its operations, and return the name and argument of each."""
     if step.opname in _JOINED:
         return [*zip(_JOINED[step.opname], step.argval, strict=True)]
     if step.opname == "BINARY_OP" and step.argrepr in _OPERATORS:
         return [(_OPERATORS[step.argrepr], None)]
-    if step.opname == "LOAD_COMMON_CONSTANT":  # some versions report only its number
+    # Some Python versions report only the constant's index as argval, so check argrepr.
+    if step.opname == "LOAD_COMMON_CONSTANT":
         return [(step.opname, None if step.argrepr == "None" else ...)]
     if type(step.argval) is tuple and step.opcode in dis.haslocal:
         return [(step.opname, name) for name in step.argval]
@@ -651,7 +688,8 @@ def _divide(step: dis.Instruction) -> list[tuple[str, Any]]:
 
 def _list_moves(step: dis.Instruction, jump: int | None) -> list[tuple[int, int]]:
     growth = functools.partial(dis.stack_effect, step.opcode, step.arg)
-    if step.opname == "CALL":  # Python 3.11 counts the arguments for PRECALL
+    # In Python 3.11, stack_effect() attributes the arguments to PRECALL instead of CALL.
+    if step.opname == "CALL":
         return [(1, -1 - step.argval)]
     moves = [] if jump is None else [(jump, growth(jump=True))]
     always_jumps = step.opname.startswith("JUMP_") and "_IF_" not in step.opname
@@ -665,7 +703,10 @@ def _follow_value(
     path: KeyPath,
     aliases: list[tuple[str, KeyPath]],
 ) -> PartUse:
-    """Return the use of the value that an operation loads. Add variables that get a part of it."""
+    """Return how the code uses the value that the operation at index ``start`` loads.
+
+    Append to ``aliases`` any variables to which the value, or a part of it, is assigned.
+    """
     at = start + 1
     while (operations[at].name, operations[at + 1].name) == ("LOAD_CONST", "BINARY_SUBSCR"):
         if type(key := operations[at].value) not in (str, int):
@@ -713,7 +754,7 @@ def _stores_own_variable(code: types.CodeType, store: _Operation) -> bool:
 
 
 def _find_argument(operations: Sequence[_Operation], at: int) -> int:
-    """Return which argument of a call the top of the stack is; less than 0 if that is unknown."""
+    """Return the call argument position of the top stack value, or a negative number if unknown."""
     above = 0
     while (operands := operations[at].operands) is not None and operands <= above:
         above = above + 1 - operands
@@ -722,8 +763,10 @@ def _find_argument(operations: Sequence[_Operation], at: int) -> int:
 
 
 def _find_callee(operations: Sequence[_Operation], at: int, arguments: int) -> _Operation:
-    """Return the operation that gives the function of a call, if this many plain arguments come
-    before ``at``. Otherwise return one without a name."""
+    """Return the operation that loads a call's function, or a nameless operation if it is unknown.
+
+    The search goes backward from index ``at``, past ``arguments`` simple arguments.
+    """
     while not operations[at].is_jump_target:
         at -= 1
         operation = operations[at]
@@ -737,13 +780,14 @@ def _find_callee(operations: Sequence[_Operation], at: int, arguments: int) -> _
 
 
 class RowUnion(NamedTuple):
-    """A function always returns some parts of its first argument as one dict, which it does not
-    look at: ``{**pair[0], **pair[1], "a": 1}``, ``left | right``, or only ``pair[0]``.
+    """The parts of its first argument that a function merges into a dict and returns unread.
+
+    Examples are ``{**pair[0], **pair[1], "a": 1}``, ``left | right``, and just ``pair[0]``.
 
     Attributes:
-        operands: those of the parts that are not unpacked with ``**``. All this holds only if they
-            are dicts, since another object can do anything with the other operand of ``|``.
-        loads: the operations that begin the parts.
+        operands: the parts that are not unpacked with ``**``. The analysis holds only if these are
+            dicts, because another type can do anything with the other operand of ``|``.
+        loads: the index of the first operation that loads each part.
     """
 
     parts: frozenset[KeyPath]
@@ -752,7 +796,7 @@ class RowUnion(NamedTuple):
 
 
 def find_row_union(code: types.CodeType) -> RowUnion | None:
-    """Return the parts that a function returns as one dict; None if it can return anything else."""
+    """Return the parts that a function always returns merged into one dict, or None otherwise."""
     if code.co_flags & _SPECIAL_FLAGS or not code.co_argcount:
         return None
     operations = _list_operations(code)
@@ -784,11 +828,15 @@ def find_row_union(code: types.CodeType) -> RowUnion | None:
 def _find_loaded_parts(
     code: types.CodeType, operations: Sequence[_Operation]
 ) -> dict[int, tuple[int, KeyPath]]:
-    """Return where the code is certain to load the first argument, or a part of it by positions:
-    for the first operation of each such place, the one after its last, and the part."""
+    """Find where the code is certain to load its first argument, or an integer-indexed part of it.
+
+    The result maps the index of each load's first operation to its end index (exclusive) and the
+    path of the loaded part.
+    """
     stores = Counter(one.value for one in operations if one.name == "STORE_FAST")
     stores.update(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
-    stores.update(2 * code.co_cellvars)  # inner code can assign to these
+    # Count cell variables as reassigned, because nested code can assign to them.
+    stores.update(2 * code.co_cellvars)
     variables: dict[str, KeyPath] = {code.co_varnames[0]: ()}
     loaded = {}
     for start, load in enumerate(operations):
@@ -816,11 +864,13 @@ def _find_loaded_parts(
 def _follow_to_returns(
     operations: Sequence[_Operation], start: int, dict_ends: Collection[int]
 ) -> set[int]:
-    """Return the operations that return the dict which is on top of the stack at ``start``; none
-    if anything happens to it before, except that it is united with further dicts.
+    """Return the indexes of the operations that return the dict on top of the stack at ``start``.
+
+    The result is empty if the code does anything with the dict first, other than merging more
+    dicts.
 
     Args:
-        dict_ends: the operations at which a dict is on top of the stack.
+        dict_ends: the indexes of the operations at which a dict is on top of the stack.
     """
     returns = set()
     seen = set()
@@ -846,8 +896,7 @@ def _follow_to_returns(
 
 
 def find_rebound_names(code: types.CodeType) -> set[str]:
-    """Return the globals, free variables and attributes to which this code assigns, or code that is
-    defined in it."""
+    """Return the globals, free variables and attributes that the code or nested code assigns."""
     return {
         step.argval
         for part in inner_code(code)

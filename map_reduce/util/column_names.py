@@ -1,4 +1,4 @@
-"""Finds a column whose name is spelled in another way: ``Unit Price`` for ``unit_price``."""
+"""Matches column names loosely, so that ``unit_price`` finds the column ``Unit Price``."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 
 
 def fold_name(name: str) -> str:
-    """Return what all spellings of a name share: it has no capitals, spaces or underscores."""
+    """Normalise a column name by case-folding it and removing its spaces and underscores."""
     return "".join(name.casefold().replace("_", " ").split()) or name
 
 
 def find_name(name: object, names: Iterable[Any]) -> str | None:
-    """Return the name itself if it is among ``names``, or else its only other spelling there."""
+    """Return ``name`` if it is in ``names``, else its unique loose match there, else None."""
     return _find_name(name, tuple(names)) if isinstance(name, str) else None
 
 
@@ -27,7 +27,8 @@ def _find_name(name: str, names: tuple[Any, ...]) -> str | None:
 
 
 class AnySpellingRow(dict[str, Any]):
-    """A row with the names of its own file, in which ``row[name]`` finds other spellings, too."""
+    """A row that keeps its file's column names, but also accepts other spellings in
+    ``row[name]``."""
 
     __slots__ = ()
 

@@ -1,11 +1,14 @@
-"""Says which parts of its item a function of the user can see. Without a proof, that is all.
+"""Determines which parts of an item a user function can read, so that other columns can be skipped.
 
-The proof is in the function's bytecode: each use of the item takes a part by a constant, as in
-``row["a"]``, ``row.get("a")``, ``"a" in row`` or ``pair[0]["a"]``. If the item is passed to a plain
-function in a global or a cell, the proof goes on there, unless some code can rebind that variable.
-A function can also return a union of its item's rows, whose columns only later steps can see.
+Unless its bytecode proves otherwise, a function is assumed to read the whole item. The proof
+requires every use of the item to select a part with a constant, as in ``row["a"]``,
+``row.get("a")``, ``"a" in row`` or ``pair[0]["a"]``. If the item is passed to a plain function held
+in a global or a closure cell, the analysis continues in that function, unless some code can rebind
+the variable. A function can also return a union of its item's rows, whose columns only later steps
+can read.
 
-The proof is frozen (``docs/decisions/0053-unseen-columns-are-not-read.md``).
+The analysis is frozen, and will not be extended
+(``docs/decisions/0053-unseen-columns-are-not-read.md``).
 """
 
 from __future__ import annotations
@@ -21,40 +24,43 @@ from map_reduce.util import bytecode
 from map_reduce.util.bytecode import KeyPath, RowUnion
 
 OBJECTS_MAX = 50_000
-"""The maximum number of objects to search for functions that rebind a variable."""
+"""Maximum number of objects to search for functions that rebind a variable."""
 
 _FRAME_READERS = (locals, vars, eval, exec, sys._getframe)
 _FRAME_WORDS = frozenset(
     (
         *(reader.__name__ for reader in _FRAME_READERS),
         *("breakpoint", "set_trace", "currentframe", "inspect", "f_locals", "capture_locals"),
-        "query",  # that of pandas finds @row in its caller's frame
+        # DataFrame.query in pandas looks up @row in its caller's frame.
+        "query",
     )
 )
-"""Code with one of these names may reach the item without naming its variable."""
+"""Names that suggest frame inspection, which can access an item without naming its variable."""
 
 _REBINDING_WORDS = frozenset(("globals", "exec", "setattr", "__globals__", "cell_contents"))
 
 _Call = tuple[Any, int, KeyPath, frozenset[int]]
-"""A function, one of its arguments, the part of the item in it, and the loads that do not count."""
+"""A call to analyse: function, argument position, path of the part passed, and loads to ignore."""
 
 
 class FunctionNeeds:
-    """The proofs for one pipeline.
+    """Determines which parts of their items the functions of one pipeline can read.
 
     Args:
-        sent: all that the pipeline sends to the workers.
+        sent: every object that the pipeline sends to the workers.
     """
 
     def __init__(self, sent: Iterable[object]) -> None:
         self._sent = [*sent]
-        self._codes: dict[int, list[CodeType] | None] = {}  # by the identity of a module's globals
+        # The key is the id() of a module's globals.
+        self._codes: dict[int, list[CodeType] | None] = {}
 
     def find(self, function: Any, union: RowUnion | None = None) -> set[KeyPath]:
-        """Return the parts of its argument that a function can see.
+        """Return the paths of the parts of its first argument that a function can read.
 
         Args:
-            union: that of the function, if what it only passes on in this way does not count.
+            union: the function's row union, to exclude the parts that it only merges into its
+                result.
         """
         if type(function) is itemgetter:
             keys: Any = function.__reduce__()[1]
@@ -75,7 +81,7 @@ class FunctionNeeds:
         return paths
 
     def _find_callee(self, function: FunctionType, use: bytecode.PartUse) -> Any:
-        """Return the function that gets a part; None if there is none, or it can change."""
+        """Return the function to which a part is passed, or None if it is unknown or can change."""
         if not use.callee:
             return None
         callee = (function.__globals__ if use.is_global else read_cells(function)).get(use.callee)
@@ -83,7 +89,7 @@ class FunctionNeeds:
         return callee if is_fixed else None
 
     def can_rebind(self, function: FunctionType, name: str) -> bool:
-        """Whether a variable or an attribute that a function names can get another value."""
+        """Return whether any code can reassign a variable or attribute that ``function`` uses."""
         namespace = function.__globals__
         if id(namespace) not in self._codes:
             self._codes[id(namespace)] = _list_codes(self._sent, namespace)
@@ -92,23 +98,26 @@ class FunctionNeeds:
 
 
 def find_union(function: Any) -> RowUnion | None:
-    """Return the parts of its argument that a function returns as one dict, if it always does."""
+    """Return the parts of its argument that a function always merges into its result, or None."""
     return bytecode.find_row_union(function.__code__) if _is_readable(function, 0) else None
 
 
 def find_own_keys(function: Any) -> set[Any] | None:
-    """Return the keys by which a function uses a row; None if it can see more of it, or passes it
-    on."""
+    """Return the keys that a function looks up in a row.
+
+    Return None if the function can read the row in any other way, or passes it to other code.
+    """
     if not _is_readable(function, 0):
         return None
     code = function.__code__
     paths = {use.path for use in bytecode.find_part_uses(code, code.co_varnames[0])}
-    is_whole = any(not path or type(path[0]) is int for path in paths)  # it may unpack the row
+    # An integer index can mean that the function unpacks the row.
+    is_whole = any(not path or type(path[0]) is int for path in paths)
     return None if is_whole else {path[0] for path in paths}
 
 
 def _is_readable(function: Any, argument: int) -> bool:
-    """Whether a function's bytecode shows all that it does with an argument."""
+    """Return whether a function's bytecode reveals every use of the given argument."""
     if type(function) is not FunctionType or argument >= function.__code__.co_argcount:
         return False
     names = _list_names(function.__code__)
@@ -129,9 +138,10 @@ def _list_names(code: CodeType) -> set[str]:
 
 
 def read_cells(function: FunctionType) -> dict[str, Any]:
-    """Return the values of a function's free variables, by their names."""
+    """Return a dict of the names and values of a function's free variables."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    return {name: value for name, cell in cells for value in gc.get_referents(cell)}  # if not empty
+    # get_referents() returns nothing for an empty cell, so unbound variables are omitted.
+    return {name: value for name, cell in cells for value in gc.get_referents(cell)}
 
 
 def _rebinds(code: CodeType, name: str) -> bool:
@@ -147,8 +157,11 @@ def _list_texts(code: CodeType) -> Iterator[str]:
 
 
 def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType] | None:
-    """Return the code of all functions that the workers can reach from what is sent, and from the
-    functions and classes of a module; None if there is too much to search."""
+    """Return the code objects of all functions that are reachable in a worker.
+
+    The search starts from ``sent`` and from the functions and classes defined in ``namespace``.
+    Return None if it exceeds :data:`OBJECTS_MAX` objects.
+    """
     own = (value for value in namespace.values() if callable(value) and _is_of(value, namespace))
     unseen = [*sent, *own]
     seen: dict[int, object] = {}
@@ -170,7 +183,7 @@ def _list_codes(sent: list[object], namespace: dict[str, Any]) -> list[CodeType]
 
 
 def _is_of(value: object, namespace: dict[str, Any]) -> bool:
-    """Whether a module has defined a class or a function, which may be decorated."""
+    """Return whether a class or a (possibly decorated) function was defined in ``namespace``."""
     is_plain = type(value) is FunctionType and value.__globals__ is namespace
     return is_plain or getattr(value, "__module__", "") == namespace.get("__name__")
 

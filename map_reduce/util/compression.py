@@ -1,6 +1,7 @@
-"""Compresses the data that machines exchange (``docs/decisions/0069-data-is-compressed-once.md``).
+"""Compresses the data that is sent between machines.
 
-The format is that of zlib, so a machine without ``isal`` reads and writes it too, only more slowly.
+The data is in zlib format, so a machine without ``isal`` can still read and write it, only more
+slowly. See ``docs/decisions/0069-data-is-compressed-once.md``.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ CHUNK_BYTES = 1 << 20
 
 COMPRESSED_BYTES_MIN = 256
 RATIO_MAX = 0.9
-"""Data is compressed only if it shrinks to this share of its size."""
+"""Maximum ratio of compressed to original size. Data that shrinks less stays uncompressed."""
 
 SAMPLES = 8
 SAMPLE_BYTES = 4 << 10
@@ -27,21 +28,26 @@ LEVEL = 1
 
 @functools.cache
 def import_zlib() -> Any:
-    """Return the fastest module with the functions of ``zlib``."""
+    """Return the fastest available zlib-compatible module."""
     try:
-        from isal import isal_zlib  # late: small jobs would not make up for the import
-    except ImportError:  # not available for all machines
+        # Imported lazily, because the import would cost a small job more time than it saves.
+        from isal import isal_zlib
+    except ImportError:
+        # isal is not available on every platform.
         return zlib
     return isal_zlib
 
 
 def is_wanted(setting: int, *, is_local: bool) -> bool:
-    """Whether to compress, by ``MR_COMPRESSION`` and by whether data stays on this machine."""
+    """Return whether to compress, given ``MR_COMPRESSION`` and whether the data stays local."""
     return setting >= (2 if is_local else 1)
 
 
 def may_shrink(file: BinaryIO) -> bool:
-    """Whether compressing the file is worth a try. Of a long one, samples tell. Rewinds it."""
+    """Return whether a file is worth trying to compress, and rewind it.
+
+    For a large file, the decision is made by compressing a few samples.
+    """
     size_bytes = file.seek(0, io.SEEK_END)
     sample = b""
     if size_bytes > 4 * SAMPLES * SAMPLE_BYTES:
@@ -53,7 +59,7 @@ def may_shrink(file: BinaryIO) -> bool:
 
 
 def compress(data: bytes) -> bytes | None:
-    """Return the data compressed; None if it does not shrink."""
+    """Return the compressed data, or None if compression saves too little."""
     if not may_shrink(io.BytesIO(data)):
         return None
     compressed: bytes = import_zlib().compress(data, LEVEL)
@@ -61,7 +67,7 @@ def compress(data: bytes) -> bytes | None:
 
 
 def compress_file(file: BinaryIO) -> Iterator[bytes]:
-    """Yield the rest of the file compressed, chunk by chunk."""
+    """Compress a file from its current position, and yield the output in chunks."""
     compressor = import_zlib().compressobj(LEVEL)
     while chunk := file.read(CHUNK_BYTES):
         yield compressor.compress(chunk)
@@ -69,18 +75,19 @@ def compress_file(file: BinaryIO) -> Iterator[bytes]:
 
 
 def decompress(data: bytes | memoryview, size_bytes: int, source: str) -> bytes:
-    """Return the original bytes. See :func:`decompress_file`."""
-    plain = io.BytesIO()  # joining the chunks would need twice the memory
+    """Decompress data in memory. See :func:`decompress_file` for the arguments and errors."""
+    # Write to a buffer, because joining the chunks would need twice the memory.
+    plain = io.BytesIO()
     plain.writelines(decompress_file(io.BytesIO(data), size_bytes, source))
     return plain.getvalue()
 
 
 def decompress_file(file: BinaryIO, size_bytes: int, source: str) -> Iterator[bytes]:
-    """Yield the original bytes chunk by chunk, and never more than their stated size.
+    """Yield a file's decompressed contents in chunks, up to a total of ``size_bytes``.
 
     Raises:
-        BlockCorruptError: the file is damaged, or its content has another size. The message calls
-            it ``source``.
+        BlockCorruptError: the file is corrupt, or does not decompress to ``size_bytes``. The
+            message refers to the file as ``source``.
     """
     library = import_zlib()
     decompressor = library.decompressobj()

@@ -1,7 +1,7 @@
-"""The data folder of a node, to which no other user may write.
+"""Chooses and creates a node's data folder, which must not be writable by other users.
 
-Small Kubernetes clusters (kind, k3s, minikube) make volumes that all users can write to, and a
-container's user cannot change that. There a node stores its data in a closed folder inside.
+Small Kubernetes clusters (kind, k3s, minikube) create world-writable volumes, and a container's
+user cannot change their mode. On such a volume, a node stores its data in a private subfolder.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ INNER_NAME = "node"
 
 
 def choose_data_folder(folder: Path) -> Path:
-    """Return the folder in which a node stores its data: the given folder, or one inside it.
+    """Return the folder in which a node stores its data: either ``folder`` or its private
+    subfolder.
 
-    Data inside stays there, even if the mode of the volume changes later. Data directly in the
-    folder also stays where it is.
+    Existing data never moves. The subfolder stays in use even if the volume's mode changes later,
+    and so does ``folder`` if it already contains data.
     """
     inner = folder / INNER_NAME
     if inner.is_dir() and not inner.is_symlink():
@@ -32,14 +33,15 @@ def choose_data_folder(folder: Path) -> Path:
 
 
 def make_private(folder: Path) -> None:
-    """Make the folder, closed to other users. Others can read a folder that already exists.
+    """Create a data folder with mode 0700, or check the owner and mode of an existing folder.
 
-    A group can write to it, because volumes of containers often come this way. Any other user who
-    could write there could change this node's blocks and records.
+    An existing folder is allowed to be world-readable. It can also be group-writable, as container
+    volumes often are. It must not be world-writable, because any user could then modify the node's
+    blocks and records.
 
     Raises:
-        ConfigError: the folder cannot be made, or belongs to a user other than this one and root,
-            or all users can write to it; the message says what to do.
+        ConfigError: the folder cannot be created, is owned by neither this user nor root, or is
+            world-writable. The message explains how to fix this.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -47,7 +49,8 @@ def make_private(folder: Path) -> None:
     except OSError as error:
         raise make_storage_error("data", folder, error) from error
     me = user_id()
-    if me and status.st_uid not in (0, me):  # root accepts the folder of any user
+    # A node that runs as root accepts a folder with any owner.
+    if me and status.st_uid not in (0, me):
         raise ConfigError(
             f"cannot keep data in {folder}: it belongs to user {status.st_uid}, and this node runs "
             f"as user {me}; change its owner with chown, or choose another data folder "

@@ -1,10 +1,10 @@
-"""Defer signal handlers while the main thread changes shared data.
+"""Defers signal handlers while the main thread modifies shared data.
 
-An embedded node answers in the thread that asks. If that is the script's main thread, Python runs
-signal handlers in it, between any two instructions. Most of them raise: Ctrl-C raises
-KeyboardInterrupt. In the middle of a change to data that all jobs share, that would leave half a
-change. So a handler runs as soon as the answer is ready (:class:`DeferredSignals`). The delay is
-tiny, because an answer never waits.
+An embedded node handles each request in the calling thread. If that is the script's main thread,
+Python can run a signal handler between any two instructions, and most handlers raise an exception,
+such as KeyboardInterrupt for Ctrl-C. This could leave data that all jobs share half updated.
+:class:`DeferredSignals` therefore delays the handlers until the response is ready. The delay is
+very short, because request handlers never block.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ from types import FrameType
 from map_reduce.system import signals
 
 SIGNALS = signals.available("SIGINT", "SIGTERM", "SIGALRM", "SIGHUP", "SIGBREAK")
-"""Signals by which scripts are ended or interrupted."""
+"""Signals that are commonly used to terminate or interrupt a script."""
 
 SignalHandler = Callable[[int, FrameType | None], object]
 
 
 class DeferredSignals:
-    """A context manager that delays signal handlers until its block ends.
+    """A context manager that delays signal handlers until its block exits.
 
-    It can be nested, and does nothing in threads that run no signal handlers.
+    It is reentrant. It has no effect outside the main thread, because only that thread runs
+    handlers.
     """
 
     def __init__(self) -> None:
-        self._depth = 0  # in the main thread
+        # The nesting depth of `with` blocks in the main thread.
+        self._depth = 0
         self._handlers: dict[int, SignalHandler] = {}
         self._pending: list[tuple[int, FrameType | None]] = []
 
@@ -42,12 +44,14 @@ class DeferredSignals:
         try:
             for number in SIGNALS:
                 handler = signal.getsignal(number)
-                # Not the system's handlers or a C library's; nor ours, if a finalizer enters again.
+                # Skip the default handlers and those installed by C libraries. Also skip our own
+                # handler, which is already installed if a finalizer re-enters this method.
                 if callable(handler) and handler != self._record:
                     self._handlers[number] = handler
                     signal.signal(number, self._record)
             self._depth = 1
-        except BaseException:  # from a handler that was not replaced yet
+        except BaseException:
+            # A signal handler that had not been replaced yet has raised an exception.
             self._restore()
             raise
 
@@ -58,7 +62,9 @@ class DeferredSignals:
             self._depth -= 1
             return
         try:
-            self._restore()  # before _depth is 0: a finalizer that enters now replaces nothing
+            # Restore before resetting _depth, so that a finalizer that re-enters now replaces no
+            # handlers.
+            self._restore()
         finally:
             self._depth = 0
 
@@ -66,7 +72,7 @@ class DeferredSignals:
         self._pending.append((number, frame))
 
     def _restore(self) -> None:
-        """Restore all handlers, and call those whose signals have arrived. Then raise any error."""
+        """Restore all handlers, run them for the pending signals, and re-raise the last error."""
         raised: BaseException | None = None
         while self._handlers or self._pending:
             try:
@@ -78,11 +84,11 @@ class DeferredSignals:
                     restored = signal.getsignal(number)
                     if callable(restored):
                         restored(number, frame)
-            except BaseException as error:  # noqa: BLE001  it is raised below
+            except BaseException as error:  # noqa: BLE001  re-raised below
                 raised = error
         if raised is not None:
             raise raised
 
 
 deferred_signals = DeferredSignals()
-"""The only instance, because a process has one main thread."""
+"""The process-wide instance. One is enough, because a process has only one main thread."""

@@ -1,7 +1,10 @@
-"""Turns the order of ``ordering.py`` around for single parts of a key, so that one sort is enough.
+"""Reverses the order of individual parts of a sort key, so that mixed directions need only one
+sort.
 
-Such a part becomes two: a mark, and the value's mirror image. The image of a number, text or time
-is again one, so keys are compared as fast as others, and values of mixed types still have no order.
+Each descending part is replaced by two: a marker, and the value's *mirror image*, a value that
+sorts in the reverse of the order in ``ordering.py``. The image of a number, string or time is again
+a number, string or time. Such keys therefore compare as fast as any others, and values of mixed
+types remain incomparable.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from map_reduce.util.ordering import is_missing, is_nan, less
 
 
 class Mirrored(WrappedImage):
-    """Compares the other way round than its value."""
+    """A wrapper that reverses the sort order of its value."""
 
     __slots__ = ()
 
@@ -28,7 +31,7 @@ class Mirrored(WrappedImage):
 
 
 def descending(value: Any) -> tuple[str, Any]:
-    """Return the two parts that replace a value in a key."""
+    """Return the marker and mirror image that replace a value in a descending sort key."""
     kind = type(value)
     if kind is int or (kind is float and value == value):
         return VALUE, -value

@@ -1,15 +1,16 @@
-"""Pass a script's environment on to its workers.
+"""Propagates a script's environment variables to its workers.
 
-A script with an embedded node imports this before it starts its workers, so this imports little.
+A script with an embedded node imports this module before starting its workers, so it must keep its
+own imports to a minimum.
 
-Workers of an embedded node get all variables, with their values at the submission of the job: they
-run on the same machine, and a script can use its own tokens.
+The workers of an embedded node receive all variables, with the values they had when the job was
+submitted. These workers run on the same machine, so the script can safely use its own tokens there.
 
-On a cluster, workers have the environment of their node. Variables that the script has set or
-deleted since its start are sent with the job, except those whose names look secret: the user
-decides which secrets a cluster's disks and other users can see.
+On a cluster, workers inherit their node's environment. Variables that the script has set or deleted
+since it started are sent with the job, unless their names look secret. This leaves it to the user
+to decide which secrets are exposed to a cluster's disks and its other users.
 
-The values of such variables are also kept out of files: see ``secret_values.py``.
+``secret_values.py`` also keeps the values of secret variables out of files.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from collections.abc import Mapping, Sequence
 from map_reduce.system import processes
 
 PACKAGE_FOLDER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
-"""The folder of this library, with a separator at its end."""
+"""The path of the ``map_reduce`` package, with a trailing separator."""
 
 SECRET_VARIABLES = frozenset(
     {
@@ -32,26 +33,31 @@ SECRET_VARIABLES = frozenset(
         *("GOOGLE_APPLICATION_CREDENTIALS", "DATABASE_URL", "SSLKEYLOGFILE"),
     }
 )
-"""Variables that contain a secret, or the path to one."""
+"""Environment variables that contain a secret, or the path to a secret."""
 
 SECRET_NAME_PATTERN = (
     r"(TOKEN|SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|COOKIE"
     r"|(API|ACCESS|PRIVATE|AUTH|SIGNING|ENCRYPTION)_?KEY)S?(_|$)"
 )
-"""Matches names of variables, in capitals, that look secret: DB_PASSWORD, AWS_SECRET_ACCESS_KEY,
-AUTHTOKEN, but not TOKENIZERS_PARALLELISM."""
+"""A pattern for upper-case variable names that look secret.
+
+It matches DB_PASSWORD, AWS_SECRET_ACCESS_KEY and AUTHTOKEN, but not TOKENIZERS_PARALLELISM.
+"""
 
 SECRET_NAME_PARTS = ("TOKEN", "SECRET", "PASS", "CREDENTIAL", "COOKIE", "KEY")
-"""Each match has one of these. Most names have none; then no script waits for the pattern."""
+"""Substrings of which every match of ``SECRET_NAME_PATTERN`` contains at least one.
+
+Most variable names contain none, so most scripts avoid the cost of compiling the pattern.
+"""
 
 SECRET_LENGTH_MIN = 8
-"""Shorter values are not searched for, because they occur in ordinary text and data."""
+"""Minimum length of a secret value. Shorter values also occur in ordinary text and data."""
 
 SECRET_WORD_LENGTH_MIN = 16
-"""The same for a value that is a plain word or number, such as "postgres"."""
+"""Minimum length of a secret value that is a plain word or number, such as "postgres"."""
 
 Secrets = tuple[tuple[str, bytes], ...]
-"""The names and values of secret variables."""
+"""The (name, value) pairs of secret environment variables."""
 
 _PROCESS_SPECIFIC = frozenset(("PWD", "OLDPWD", "SHLVL", "_", "LC_CTYPE"))
 
@@ -59,43 +65,53 @@ THREAD_VARIABLES = (
     *("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS"),
     *("NUMEXPR_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"),
 )
-"""Limit the threads of numeric libraries. Most fall back on the first if their own is not set."""
+"""Environment variables that limit the thread count of numeric libraries.
+
+Most libraries fall back to ``OMP_NUM_THREADS`` if their own variable is not set.
+"""
 
 _share: dict[str, str] = {}
-"""The variables that describe this worker's share of its node."""
+"""The environment variables that restrict this worker to its allotted threads and GPUs."""
 
 _added: list[str] = []
-"""Those of THREAD_VARIABLES that the user has not set."""
+"""The names in ``THREAD_VARIABLES`` that this module has set, because the user had not."""
 
 _received: dict[tuple[str, bytes], None] = {}
-"""The script's secrets that came with the functions of this worker."""
+"""The script's secrets that this worker received along with the job's functions."""
 
 
 def import_path() -> list[str]:
-    """Return the folders from which this process imports, as absolute paths."""
+    """Return the entries of ``sys.path`` as absolute paths."""
     entries = [entry for entry in sys.path if isinstance(entry, str)]
     try:
         return [os.path.abspath(entry) for entry in entries]
-    except FileNotFoundError:  # the current folder was deleted
+    except FileNotFoundError:
+        # The working directory was deleted, so relative entries cannot be resolved.
         return [entry for entry in entries if os.path.isabs(entry)]
 
 
 def looks_secret(name: str) -> bool:
-    """Whether a variable is kept from workers on a cluster."""
+    """Return whether a variable's name suggests a secret, which cluster workers must not
+    receive."""
     name = name.upper()
     if name in SECRET_VARIABLES:
         return True
     if not any(part in name for part in SECRET_NAME_PARTS):
         return False
-    import re  # late: it would delay the start of workers
+    # Imported lazily, because importing re would delay the start of the workers.
+    import re
 
     return re.search(SECRET_NAME_PATTERN, name) is not None
 
 
 def known_secrets() -> Secrets:
-    """Return the secrets that this process knows: those in its environment, now or at its start,
-    and those that came with a job. The present values come first."""
-    # Each bad record asks, and the public mapping would decode all variables each time.
+    """Return all secrets known to this process.
+
+    They come from its current environment, its initial environment, and the jobs that it has
+    received, in that order.
+    """
+    # This runs for every bad record, so bypass os.environ, which would decode every variable each
+    # time.
     encoded = tuple(getattr(os.environ, "_data", os.environ).items())
     return (*_select_secrets(encoded), *_received)
 
@@ -112,22 +128,22 @@ def _select_secrets(encoded: tuple[tuple[bytes, bytes], ...]) -> Secrets:
 
 
 def _is_secret_value(value: str) -> bool:
-    """Whether a value can be told from data, and is not the file or variable that has a secret."""
+    """Return whether a value is long enough to redact, and is not a path or a variable name."""
     is_plain = value.isalpha() or value.isdigit()
     is_long = len(value) >= (SECRET_WORD_LENGTH_MIN if is_plain else SECRET_LENGTH_MIN)
     return is_long and value not in os.environ and not os.path.exists(value)
 
 
 def receive_secrets(secrets: Secrets) -> None:
-    """Note the secrets that a job's functions hold."""
+    """Record the secrets that a job's functions contain, so that they can be redacted."""
     _received.update(dict.fromkeys(secrets))
 
 
 def collect_variables(whole: bool) -> Mapping[str, str | None]:
-    """Return the variables to send: their values, and None for deleted ones.
+    """Return the environment variables to send to workers, with None for each deleted variable.
 
     Args:
-        whole: return all variables, to replace the worker's environment.
+        whole: return all variables, to replace the worker's entire environment.
     """
     now = dict(os.environ)
     if whole:
@@ -143,7 +159,7 @@ def collect_variables(whole: bool) -> Mapping[str, str | None]:
 
 
 def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
-    """Apply the received variables to this process's environment."""
+    """Apply the variables received from the script to this process's environment."""
     _remove_thread_limits()
     if whole:
         for name in os.environ.keys() - variables.keys():
@@ -158,8 +174,11 @@ def set_variables(variables: Mapping[str, str | None], whole: bool) -> None:
 
 
 def set_worker_share(threads: int, gpus: Sequence[str] = ()) -> None:
-    """Limit this process to these GPUs, and to ``threads`` threads unless the user set a number.
-    The limits outlast :func:`set_variables`. 0 and () are no limits."""
+    """Restrict this process to the given GPUs and number of threads.
+
+    A thread count set by the user takes precedence. The limits stay in effect after
+    :func:`set_variables`. Pass 0 or () for no limit.
+    """
     _remove_thread_limits()
     _share.clear()
     if threads:

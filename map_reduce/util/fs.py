@@ -1,9 +1,11 @@
-"""Files and folders for data that must survive a crash.
+"""File and folder interfaces for data that must survive a crash.
 
-The operations rely only on what a POSIX file system promises. After a crash, data in a file is
-there if the file was synchronised before; otherwise any part of it can be there, in any order. A
-file's name is there if the folder was synchronised. Renaming replaces a name completely or not at
-all.
+The operations rely only on the guarantees of a POSIX file system:
+
+- A file's data survives a crash if the file was synced. Otherwise any subset of the writes can
+  survive, regardless of their order.
+- A file's name survives if its folder was synced.
+- A rename replaces a name atomically.
 """
 
 from __future__ import annotations
@@ -33,47 +35,47 @@ ADVICE = {
 
 
 def make_storage_error(what: str, folder: Path, error: OSError) -> ConfigError:
-    """Return the error of a node that cannot use a folder for its data; it says what to do."""
+    """Return a ConfigError, with a hint if possible, for a folder in which a node cannot store
+    data."""
     advice = ADVICE.get(error.errno or 0)
     to_do = f"; {advice}, then start the node again" if advice else ""
     return ConfigError(f"cannot keep {what} in {folder}: {error.strerror}{to_do}")
 
 
 class File(Protocol):
-    """A file that is being written. All methods raise OSError if they fail."""
+    """A file that is open for writing. All methods raise OSError on failure."""
 
     def append(self, data: bytes) -> None:
-        """Write all data at the end."""
+        """Write all of ``data`` at the end of the file."""
 
     def overwrite(self, offset: int, data: bytes) -> None:
-        """Write all data at this position; within one sector of the disk this happens completely or
-        not at all."""
+        """Write all of ``data`` at ``offset``. A write within a single disk sector is atomic."""
 
     def sync(self) -> None:
-        """Return when everything that was written before this call is on disk."""
+        """Block until all previously written data is on disk."""
 
     def close(self) -> None: ...
 
 
 class Folder(Protocol):
-    """A folder. All methods raise OSError if they fail."""
+    """A folder for durable files. All methods raise OSError on failure."""
 
     def read(self, name: str) -> bytes | None:
-        """Return a file's bytes; None if it does not exist."""
+        """Return a file's contents, or None if the file does not exist."""
 
     def create(self, name: str) -> File:
-        """Make a new, empty file; it replaces a file of the same name."""
+        """Create an empty file, replacing any existing file with the same name."""
 
     def rename(self, old: str, new: str) -> None: ...
 
     def sync(self) -> None:
-        """Return when all names, as they were at this call, are on disk."""
+        """Block until the folder's current entries are on disk."""
 
     def close(self) -> None: ...
 
 
 class OsFile:
-    """A file of the operating system."""
+    """A :class:`File` backed by the real file system."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
@@ -98,17 +100,18 @@ class OsFile:
 
 
 class OsFolder:
-    """A folder of the operating system; only one object can hold it at a time.
+    """A :class:`Folder` backed by the real file system, and locked for exclusive use.
 
     Raises:
-        ConfigError: another process, or this one, already holds it.
-        OSError: the folder cannot be made or written to.
+        ConfigError: the folder is already locked, by this process or another.
+        OSError: the folder cannot be created or is not writable.
     """
 
     def __init__(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._path = path
-        self._lock = open(path / LOCK_NAME, "ab")  # noqa: SIM115  # held until close
+        # The file stays open until close(), because closing it releases the lock.
+        self._lock = open(path / LOCK_NAME, "ab")  # noqa: SIM115
         try:
             lock_file(self._lock.fileno())
         except BlockingIOError:
@@ -141,5 +144,5 @@ class OsFolder:
 
 
 def list_missing_folders(path: Path) -> list[Path]:
-    """Return the folder and those above it, as far as they do not exist."""
+    """Return the folders among ``path`` and its ancestors that do not exist, innermost first."""
     return [folder for folder in (path, *path.parents) if not os.path.lexists(folder)]

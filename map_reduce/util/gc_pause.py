@@ -1,8 +1,8 @@
-"""Pause Python's garbage collector where it is slow or unsafe.
+"""Pauses Python's garbage collector in places where it is slow or unsafe.
 
-Python's garbage collection visits all existing objects each time. During imports and unpickling,
-when many objects are made and all are kept, this takes longer than making the objects, and finds
-nothing.
+A full collection visits every existing object. Imports and unpickling create many objects and keep
+all of them, so collections at those times find no garbage, and take longer than creating the
+objects.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from types import FrameType
 from map_reduce.system import processes
 
 MANY_OBJECTS = 10_000
-"""Fewer are searched in less than a millisecond."""
+"""Number of new objects above which they are moved straight to the oldest generation.
+
+Scanning fewer objects takes less than a millisecond.
+"""
 
 USES_PER_COLLECTION = 100
 _uses = itertools.count(1)
@@ -26,9 +29,10 @@ _uses = itertools.count(1)
 
 @contextmanager
 def gc_paused() -> Iterator[None]:
-    """Make many objects without a search for garbage among them, meanwhile and soon afterwards.
+    """Suspend garbage collection during a block that creates many long-lived objects.
 
-    Use this for less than a second, because other threads can make garbage meanwhile.
+    If there are many new objects, they are not scanned soon after the block either. Keep the block
+    under a second, because garbage from other threads accumulates in the meantime.
     """
     collecting = gc.isenabled()
     gc.disable()
@@ -36,12 +40,14 @@ def gc_paused() -> Iterator[None]:
         yield
     finally:
         if collecting:
-            # If a program has frozen objects, they stay so.
+            # Skip this if the program has frozen objects itself, since unfreeze() would undo that.
             if gc.get_count()[0] > MANY_OBJECTS and not gc.get_freeze_count():
                 if next(_uses) % USES_PER_COLLECTION == 0:
-                    gc.collect()  # since Python puts its own search off with each use
+                    # Each freeze postpones Python's own full collection, so run one occasionally.
+                    gc.collect()
+                # Move all objects to the oldest generation, which is rarely scanned.
                 gc.freeze()
-                gc.unfreeze()  # now all objects count as old, so they are not visited soon
+                gc.unfreeze()
             gc.enable()
 
 
@@ -49,11 +55,11 @@ _frames_lock = threading.Lock()
 
 
 def get_thread_frame(thread: int) -> FrameType | None:
-    """Return the current frame of a thread, by the thread's identifier.
+    """Return the current frame of the thread with the given identifier.
 
-    On Python 3.11 ``sys._current_frames`` can start a garbage collection while it holds a lock of
-    the interpreter. If a finalizer then lets a thread run that needs this lock, all threads wait
-    for ever. So nothing is collected meanwhile.
+    On Python 3.11, ``sys._current_frames`` can trigger a garbage collection while it holds an
+    interpreter lock. If a finalizer then switches to a thread that needs the same lock, the process
+    deadlocks. Garbage collection is therefore disabled during the call.
     """
     if not sys.version.startswith("3.11."):
         return sys._current_frames().get(thread)
@@ -67,7 +73,9 @@ def get_thread_frame(thread: int) -> FrameType | None:
                 gc.enable()
 
 
-processes.at_fork(  # so that no child begins with a lock that nobody releases
+# Hold the lock across a fork, so that the child cannot inherit it from a thread that no longer
+# exists.
+processes.at_fork(
     before=_frames_lock.acquire,
     after_in_parent=_frames_lock.release,
     after_in_child=_frames_lock.release,

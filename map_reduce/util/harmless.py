@@ -1,9 +1,10 @@
-"""Proves that a value is *harmless*: whatever is done with it, no random number is drawn.
+"""Proves that a value is *harmless*, meaning that no use of it can draw a random number.
 
-Plain data is harmless, and so are the listed parts of the standard library. A function of the user
-is harmless if all that its bytecode can reach is: constants, globals, cells and defaults. Given
-harmless arguments, it can then only call, make and return harmless values. All else can draw, such
-as an import, a class of the user or an attribute that leads into the interpreter.
+Plain data is harmless, as are the parts of the standard library listed below. A user function is
+harmless if everything that its bytecode can access is harmless: constants, globals, closure cells
+and defaults. Given harmless arguments, such a function can only call, create and return harmless
+values. Anything else is assumed to draw random numbers, including imports, user-defined classes,
+and attributes that expose interpreter internals.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.column_usage import OBJECTS_MAX, FunctionNeeds, read_cells
 
 FLAT_LENGTH_MAX = 200
-"""To look at a longer item would take about as long as to seed its call."""
+"""Maximum length of an item to inspect. Checking a longer item costs as much as seeding its call.
+"""
 
 _CELLS = frozenset(
     (NoneType, bool, int, float, Decimal, str, bytes, date, datetime, time, timedelta)
@@ -53,23 +55,26 @@ _LIBRARY = {
     "functools": "reduce",
     "itertools": "accumulate chain combinations groupby islice pairwise product",
 }
-"""Harmless functions, besides those of ``math``."""
+"""Functions that never draw random numbers, by module. All ``math`` functions also qualify."""
 
 _INTO_THE_INTERPRETER = ("__", "gi_", "cr_", "ag_")
-"""The beginnings of attributes that lead to classes, globals and frames."""
+"""Prefixes of attribute names that give access to classes, globals and frames."""
 
 _UNKNOWN = object()
 
 
 class Reach(NamedTuple):
-    """The classes that a harmless value has or names, and the code in it."""
+    """The classes and code objects that are reachable from a harmless value."""
 
     classes: set[type]
     codes: list[CodeType]
 
 
 def is_flat(item: Any, depth: int = 2) -> bool:
-    """Whether an item is a cell, a row or a pair of rows. That is a quick proof, for workers."""
+    """Return whether an item is a scalar, a row of scalars, or a collection of such rows.
+
+    Workers use this as a fast check that an item cannot draw random numbers.
+    """
     if type(item) not in _ROWS:
         return type(item) in _CELLS
     if not depth or len(item) > FLAT_LENGTH_MAX:
@@ -79,13 +84,13 @@ def is_flat(item: Any, depth: int = 2) -> bool:
 
 
 class HarmlessValues:
-    """The proofs for one pipeline.
+    """Checks whether the values and functions of one pipeline can draw random numbers.
 
     Args:
-        open_value: returns the parts of a value of this library that is harmless if they are, and
-            None for any other value.
-        others: knows the pipeline's code, if some of that has no proof. Such code can put anything
-            into a list or a variable.
+        open_value: returns the components of a library object that is harmless if its components
+            are, and None for any other value.
+        others: the analysis of the pipeline's code, if some of that code is not proven harmless.
+            Such code can store anything in a list or a variable.
     """
 
     def __init__(
@@ -96,7 +101,7 @@ class HarmlessValues:
         self._library = {*map(id, _list_library())}
 
     def find_reach(self, root: Any) -> Reach | None:
-        """Return what is in a value; None unless it is harmless."""
+        """Return the classes and code reachable from ``root``, or None if it is not harmless."""
         classes: set[type] = set()
         seen: dict[int, Any] = {}
         unseen = [root]
@@ -126,7 +131,8 @@ class HarmlessValues:
             return () if is_error or value in _CLASSES else None
         if kind is BuiltinFunctionType:
             owner = value.__self__
-            if owner is None:  # a static method does not show its class
+            # A static method does not reveal its class, so it cannot be checked.
+            if owner is None:
                 return None
             return () if owner is sys.modules.get("math") else (owner,)
         if kind is MethodDescriptorType:
@@ -140,8 +146,10 @@ class HarmlessValues:
 
 
 def list_reached(function: FunctionType, others: FunctionNeeds | None = None) -> list[Any] | None:
-    """Return the code of a function and the values that it names; None if ``others`` can replace
-    one of them."""
+    """Return a function's code object and the values that it refers to.
+
+    Return None if the code known to ``others`` can rebind any of these values.
+    """
     code = function.__code__
     cells = read_cells(function)
     paths = {path for one in bytecode.inner_code(code) for path in bytecode.read_code(one).paths}
@@ -159,7 +167,8 @@ def list_reached(function: FunctionType, others: FunctionNeeds | None = None) ->
 
 
 def _list_library() -> Iterable[Any]:
-    """Yield the listed functions whose modules are imported, unless a script has replaced them."""
+    """Yield the ``_LIBRARY`` functions that are already imported and have not been
+    monkeypatched."""
     for module, names in _LIBRARY.items():
         namespace = getattr(sys.modules.get(module), "__dict__", {})
         for value in map(namespace.get, names.split()):
@@ -169,7 +178,7 @@ def _list_library() -> Iterable[Any]:
 
 
 def _look_up(namespace: dict[str, Any], name: str, *attributes: str) -> Any:
-    """Return a global or, if that is a module, what the code takes from it."""
+    """Return the value of a global. If it is a module, follow ``attributes`` into it."""
     value = namespace.get(name, vars(builtins).get(name, _UNKNOWN))
     for attribute in attributes:
         if type(value) is ModuleType:

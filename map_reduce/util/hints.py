@@ -1,11 +1,13 @@
-"""Says how to change the nodes of a cluster, in the way that fits how the cluster was made.
+"""Hints for error messages that explain how to change a cluster's nodes.
 
-The environments that ``up`` makes have no pip, and an embedded node has no "every node". So no
-other module words such advice. Most functions return a clause that can follow "To fix this, ".
+The right instructions depend on how the cluster was created, which is called its *origin*. For
+example, the environments that ``up`` creates have no pip, and "on every node" makes no sense for an
+embedded node. All such hints are therefore built in this module. Most functions return a clause
+that can follow "To fix this, ".
 
-A node and its workers know their cluster's *origin* from their environment: :func:`own_origin`. A
-client hears it from the nodes (``NodePackages``), or reads it in the cluster file if it cannot talk
-to them (``discovery.find_origin``).
+A node and its workers read the origin from their environment (:func:`own_origin`). A client gets it
+from the nodes (``NodePackages``), or from the cluster file if the nodes are unreachable
+(``discovery.find_origin``).
 """
 
 from __future__ import annotations
@@ -18,13 +20,16 @@ from map_reduce.system.machine import NODE_MEMORY_VARIABLE
 from map_reduce.util.environment import looks_secret
 
 ClusterOrigin = Literal["embedded", "local", "up", "manual", "engine", "slurm"]
-"""How a cluster was made: in the script, by ``map-reduce cluster``, by ``map-reduce up``, by
-``map-reduce node`` (also in containers), on the workers of Dask, Ray or Spark, or by Slurm."""
+"""How a cluster was created.
+
+The values mean: inside the script, by ``map-reduce cluster``, by ``map-reduce up``, by
+``map-reduce node`` (including in containers), on Dask, Ray or Spark workers, and by Slurm.
+"""
 
 ORIGIN_VARIABLE = "MAP_REDUCE_ORIGIN"
 
 UP_VARIABLE = "MAP_REDUCE_NODE_FOLDER"
-"""``up`` gives it to the nodes that it starts."""
+"""The environment variable that ``map-reduce up`` sets for the nodes that it starts."""
 
 _RESTART_LOCAL = "run `map-reduce stop`, and then `map-reduce cluster`"
 
@@ -75,7 +80,7 @@ _UPGRADE: dict[ClusterOrigin, str] = {
 }
 
 UPGRADE_CLIENT = "run pip install . in a clone of the nodes' version"
-"""How to give this process the version of nodes that are newer."""
+"""The hint for upgrading a client whose nodes run a newer version."""
 
 _UPGRADE_AT_ONCE: dict[ClusterOrigin, str] = {
     **_UPGRADE,
@@ -87,28 +92,32 @@ _FULL_DISK_MARK = " more must be free"
 
 
 def own_origin() -> ClusterOrigin:
-    """Return the origin of the cluster for which this process works; "embedded" in a script."""
+    """Return how this process's cluster was created. In a script, the result is "embedded"."""
     default: ClusterOrigin = "up" if UP_VARIABLE in os.environ else "embedded"
     return parse_origin(os.environ.get(ORIGIN_VARIABLE, ""), default)
 
 
 def parse_origin(text: str, default: ClusterOrigin) -> ClusterOrigin:
-    """Return the origin of this name. Nodes of other versions can send none, or an unknown one."""
+    """Return the cluster origin named by ``text``, or ``default`` if the name is not recognised.
+
+    Nodes of other versions can send an empty or unknown name.
+    """
     return next((origin for origin in get_args(ClusterOrigin) if origin == text), default)
 
 
 def install(*packages: str, origin: ClusterOrigin | None = None) -> str:
-    """Say how to install packages for the nodes; without an origin, for this process."""
+    """Return a hint for installing packages on the nodes, or for this process if no origin is
+    given."""
     return _INSTALL[origin or own_origin()].format(" ".join(packages))
 
 
 def match_packages(origin: ClusterOrigin) -> str:
-    """Say how to give the nodes the packages of the script, in the same versions."""
+    """Return a hint for installing the script's package versions on the nodes."""
     return _MATCH_PACKAGES[origin]
 
 
 def set_variable(*names: str) -> str:
-    """Say how to give environment variables to this process."""
+    """Return a hint for setting environment variables for this process."""
     origin = own_origin()
     flags = " ".join(f"--env {name}" for name in names)
     advice = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
@@ -119,7 +128,7 @@ def set_variable(*names: str) -> str:
 
 
 def raise_memory() -> str:
-    """Say how to give this process's node more memory."""
+    """Return a hint for giving this process's node more memory, or "" if there is none."""
     if own_origin() == "slurm":
         return "ask Slurm for more memory with --mem or --mem-per-cpu"
     if NODE_MEMORY_VARIABLE in os.environ:
@@ -128,15 +137,16 @@ def raise_memory() -> str:
 
 
 def on_machines() -> str:
-    """Say where to change what this process needs of its machine, such as a file or a locale."""
+    """Return a phrase such as "on every node", for hints about a missing file, locale or
+    similar."""
     return _MACHINES[own_origin()]
 
 
 def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
-    """Say how to give the nodes the version of this process.
+    """Return a hint for upgrading the nodes to this process's version.
 
     Args:
-        at_once: nodes of the two versions cannot work together, so all have to stop first.
+        at_once: whether the two versions are incompatible, so that all nodes must stop first.
     """
     return (_UPGRADE_AT_ONCE if at_once else _UPGRADE)[origin]
 
@@ -144,7 +154,8 @@ def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
 def describe_full_disk(
     folder: os.PathLike[str], free_bytes: int, keep_bytes: int, more_bytes: int
 ) -> str:
-    """Say why a disk takes no data, or no ``more_bytes``, and how much room is missing."""
+    """Return the message for a disk that is full or cannot fit ``more_bytes``, with the
+    shortfall."""
     disk = f"the disk of {folder}"
     problem = f"{format_mib(more_bytes)} do not fit on {disk}" if more_bytes else f"{disk} is full"
     return (
@@ -155,10 +166,13 @@ def describe_full_disk(
 
 
 def mentions_full_disk(text: str) -> bool:
-    """Whether an error is due to a full disk. Nodes pass a refusal on only as text."""
+    """Return whether an error message reports a full disk.
+
+    The text has to be searched, because nodes forward such rejections only as strings.
+    """
     return _FULL_DISK_MARK in text
 
 
 def format_mib(size_bytes: float) -> str:
-    """Round up, since a need of "0 MiB" would make no sense."""
+    """Format a size in MiB, rounded up so that a message never asks for "0 MiB"."""
     return f"{math.ceil(size_bytes / (1 << 20)):,} MiB"

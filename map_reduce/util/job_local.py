@@ -1,8 +1,8 @@
-"""Keeps the state that lasts for one job, in a worker process or in the script.
+"""Job-local storage, for state that lives as long as one job, in a worker or in the script.
 
-A worker process serves one job, so there such state lasts as long as the process. The script can
-run the attempts of many jobs itself (``execution/inline.py``), and has a :class:`ScriptJob` for
-each of them.
+A worker process serves a single job, so its job-local state lives as long as the process. The
+script can run the attempts of many jobs itself (``execution/inline.py``), so it has a separate
+:class:`ScriptJob` for each job.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ T = TypeVar("T")
 
 
 class ScriptJob:
-    """A job whose attempts run in the script.
+    """The state of a job whose attempts run in the script's own process.
 
     Attributes:
-        values: those of each :class:`JobLocal`.
-        after_attempt: undoes what the running attempt has changed in the process.
-        after_job: releases what the job holds.
+        values: this job's value for each :class:`JobLocal`.
+        after_attempt: callbacks that undo the current attempt's changes to the process.
+        after_job: callbacks that release the job's resources.
     """
 
     def __init__(self) -> None:
@@ -34,16 +34,16 @@ SCRIPT_JOB: ContextVar[ScriptJob | None] = ContextVar("the job in the script", d
 
 
 def is_in_script() -> bool:
-    """Whether the calling code is part of an attempt that runs in the script's own process."""
+    """Return whether the caller is part of an attempt that runs in the script's own process."""
     return SCRIPT_JOB.get() is not None
 
 
 class JobLocal(Generic[T]):
-    """A value for this process, and another for each job that runs in the script.
+    """Storage with one value for the process, and a separate value for each job run in the script.
 
     Args:
-        make: returns a new value.
-        close: gets the value of a job in the script when that job has ended.
+        make: creates a new value.
+        close: called with a job's value when that job finishes. Only for jobs run in the script.
     """
 
     def __init__(self, make: Callable[[], T], close: Callable[[T], object] | None = None) -> None:

@@ -1,8 +1,8 @@
-"""Warns of keys that are most probably not of the type that the user has in mind.
+"""Warns about keys that probably do not have the type that the user intended.
 
-The cells of a CSV file are text until ``types=`` says otherwise. So they match no numbers, empty
-ones match each other, and "9" ranks above "100". These checks look at samples of keys, and change
-no answer.
+CSV cells are strings unless ``types=`` is given. As a result they never equal numbers, empty cells
+match each other, and "9" sorts after "100". The checks in this module inspect samples of the keys,
+and never affect results.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from map_reduce.util.user_warnings import Warnings, warn
 from map_reduce.util.written_numbers import UNKNOWN_VALUE, read_both_ways
 
 KEYS_MAX = 256
-"""A check looks at about this many keys."""
+"""Approximate maximum number of keys that one check samples."""
 
 GROUP_KEYS_MAX = 4 * KEYS_MAX
 
 _TEXT = "text"
 
 _MIXED = "text among numbers"
-"""One subject for ``concat`` and the groups after it, since they have the same cause."""
+"""The warning subject shared by ``concat`` and later grouping steps, so that only one warns."""
 
 _SHORT_NUMERAL = r"-?[0-9]{1,15}(\.[0-9]{1,6})?"
 
 _WHOLE_AND_FLOAT = ([{""}, {"0"}], [{"0"}, {""}])
-"""The digits after the point on two sides, if one has 1 and the other 1.0."""
+"""The fractional digits on the two sides of a join if one side writes 1 and the other 1.0."""
 
 _WRITTEN_VALUES = {
     "numbers": (("int", "float", "Decimal"), r"\s*[-+]?\d+([.,]\d+)?\s*"),
     "dates": (("date", "datetime"), r"\d{4}-\d\d-\d\d([T ]\d.*)?"),
     "bools": (("bool",), "(?i)true|false"),
 }
-"""For each kind of value, the names of its classes, and a pattern for it as text."""
+"""For each kind of value, the names of its classes and a pattern that matches its string form."""
 
 _TYPES_FOR_KINDS = {
     "numbers": "int",
@@ -50,34 +50,34 @@ _TYPES_FOR_KINDS = {
 _EMPTY = frozenset(("",))
 
 _NUMERAL = r"\s*[-+]?(?!0\d)[\d.,]*\d([eE][-+]?\d+)?\s*"
-"""A code with a leading zero, such as 007, is no numeral."""
+"""A pattern for numeric strings. It excludes codes with a leading zero, such as 007."""
 
 _ID_PAIR = r"\d+,\d+"
-"""Programs join two ids to such a key. Only in a named column does it count as a numeral."""
+"""A pattern for two comma-separated ids. These count as a number only in a named column."""
 
 _CURRENCY = r"[^-+\d\s.,()'eE]"
-"""What distinguishes an amount from a code or a telephone number."""
+"""A pattern for currency characters, which distinguish amounts from codes and phone numbers."""
 
 
 def tell(warnings: Warnings) -> None:
-    """Warn of what one of the checks has found."""
+    """Issue the warnings that a check has returned."""
     for subject, text in warnings:
         warn(text, subject=subject)
 
 
 def spread(values: Sequence[Any]) -> Sequence[Any]:
-    """Return some of the values, from the first to the last."""
+    """Return an evenly spaced sample of at most ``KEYS_MAX`` values."""
     return values[:: len(values) // KEYS_MAX + 1]
 
 
 def check_join_keys(
     lefts: Iterable[Any], rights: Iterable[Any], keys: Sequence[Any], where: str
 ) -> Warnings:
-    """Return a warning if the keys of the two sides, or a column of them, cannot be equal.
+    """Return a warning if the keys of a join's two sides, or one of their columns, can never match.
 
     Args:
-        keys: the keys of the sides, as the user has given them.
-        where: names the step.
+        keys: the key argument of each side, as the user passed it.
+        where: the name of the step, for the message.
     """
     for at, sides in enumerate(zip(_as_columns(lefts), _as_columns(rights), strict=False)):
         left, right = kinds = [_find_kinds(values) for values in sides]
@@ -106,7 +106,10 @@ def check_join_keys(
 
 
 def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[str, str] | None:
-    """Return a numeral of each side, if the sides share none because of their notations."""
+    """Return one numeric string from each side of a join, if only notation keeps the keys apart.
+
+    For example, one side has "1" and the other has "1.0". Otherwise return None.
+    """
     left, right = sides = [dict.fromkeys(filter(None, side)) for side in (lefts, rights)]
     if not left.keys().isdisjoint(right):
         return None
@@ -121,11 +124,11 @@ def _find_other_notation(lefts: Iterable[Any], rights: Iterable[Any]) -> tuple[s
 
 
 class GroupKeys:
-    """Collects some keys of the groups of a reduce task, to find text among numbers.
+    """Samples the group keys of a reduce task, to detect strings mixed with numbers.
 
     Args:
-        key: the key, as the user has given it.
-        where: names the step.
+        key: the key argument, as the user passed it.
+        where: the name of the step, for the message.
     """
 
     def __init__(self, key: Any, where: str) -> None:
@@ -135,16 +138,17 @@ class GroupKeys:
 
     @property
     def has_room(self) -> bool:
-        """Whether it looks at further keys."""
+        """Whether the sample can take more keys."""
         return len(self._keys) < GROUP_KEYS_MAX
 
     def add(self, keys: Sequence[Any]) -> None:
-        """Keep some of these keys."""
+        """Add some of ``keys`` to the sample, unless it is full."""
         if self.has_room:
             self._keys += spread(keys)
 
     def check(self) -> Warnings:
-        """Return a warning if a column of the keys has values both as such and as text."""
+        """Return a warning if a key column mixes numbers, dates or bools with their string
+        forms."""
         rows = [key if type(key) is tuple else (key,) for key in self._keys]
         for at, cells in enumerate(zip(*rows, strict=False)):
             if str not in (types := {*map(type, cells)}) or types <= {str, type(None)}:
@@ -168,7 +172,10 @@ class GroupKeys:
 
 
 def _can_meet(texts: list[Any], values: list[Any], mixed: int) -> bool:
-    """Whether no other column keeps these keys apart, as in ("zip", "10115") and ("year", 2026)."""
+    """Return whether keys with a string in column ``mixed`` could otherwise match the typed keys.
+
+    This is false if another column separates them, as in ("zip", "10115") and ("year", 2026).
+    """
     columns = zip(zip(*texts, strict=False), zip(*values, strict=False), strict=False)
     return all(
         at == mixed or {*map(type, one)} != {*map(type, other)} or not {*one}.isdisjoint(other)
@@ -177,8 +184,8 @@ def _can_meet(texts: list[Any], values: list[Any], mixed: int) -> bool:
 
 
 def describe_mixed_column(name: str, kind: str, where: str) -> Warnings:
-    """Return the warning for a column that is text in one input of ``concat``, and has the type
-    ``kind`` in another."""
+    """Return the warning for a ``concat`` column that is str in one input and ``kind`` in
+    another."""
     text = (
         f"{where}: the column {name!r} is text in one input and {kind} in another, and text never "
         f"equals numbers or dates. Give it the same type in all, with "
@@ -193,8 +200,11 @@ def _as_columns(keys: Iterable[Any]) -> Iterator[Sequence[Any]]:
 
 
 def _find_kinds(values: Iterable[Any]) -> dict[str, Any]:
-    """Return the first value of each kind. Values of different kinds are unequal, except for those
-    of the kind "", about which nothing is known."""
+    """Classify values by kind, such as text, numbers or dates, and return the first value of each.
+
+    Values of different kinds are never equal. The exception is the kind "", which holds all
+    unrecognised types.
+    """
     kinds: dict[str, Any] = {}
     for value in values:
         if value is not None and not (type(value) is str and not value):
@@ -216,12 +226,13 @@ def _name_column(key: Any, at: int) -> str:
 
 
 def has_empty_cell(key: Any) -> bool:
-    """Whether a key, which has a hash, is the empty text or a tuple with it."""
+    """Return whether a hashable key is the empty string, or a tuple that contains it."""
     return not _EMPTY.isdisjoint(key) if type(key) is tuple else key in _EMPTY
 
 
 def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
-    """Return the warning for a ``value`` of the key, on both sides, with an empty cell."""
+    """Return the warning for a join key ``value`` that has an empty cell and occurs on both
+    sides."""
     cells = value if type(value) is tuple else (value,)
     name = _name_column(key, next(at for at, cell in enumerate(cells) if cell in _EMPTY))
     text = (
@@ -233,9 +244,9 @@ def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
 
 
 def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
-    """Return a warning if the values of a key, or a column of them, are numerals whose order as
-    text differs from that of their numbers."""
-    from map_reduce.util.mirror_images import as_given  # late: only sorts need it
+    """Return a warning if sort keys are numeric strings whose string and numeric orders differ."""
+    # Imported lazily, because only sorts need it.
+    from map_reduce.util.mirror_images import as_given
 
     if key is str or key is repr:
         return ()
@@ -256,19 +267,21 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
 
 
 def check_best(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
-    """Warn as :func:`check_ranking` does, for the (key, item) pairs of ``top``."""
+    """Issue the warning from :func:`check_ranking`, if any, for the (key, item) pairs of
+    ``top``."""
     tell(check_ranking([pair[0] for pair in spread(pairs)], key, where))
 
 
 def _read_numerals(cells: Iterable[Any]) -> dict[str, float]:
-    """Return the number of each cell, if all that are not missing are numerals."""
+    """Map each numeric string to its value. Return {} if any non-missing cell is not numeric."""
     readings: dict[str, dict[str, float]] = {}
     for cell in cells:
         if type(cell) is not str:
             if cell is not None:
                 return {}
         elif re.fullmatch(_NUMERAL, cell):
-            if "," in cell or cell.count(".") < 2:  # not a version or an address
+            # Skip version numbers and IP addresses.
+            if "," in cell or cell.count(".") < 2:
                 readings[cell] = read_both_ways(cell)
         elif re.search(_CURRENCY, cell) and (amounts := read_both_ways(cell)):
             readings[cell] = amounts

@@ -1,4 +1,4 @@
-"""Converts values to the mirror images that ``descending.py`` sorts, and back."""
+"""Converts values to and from *mirror images*, which sort in reverse (see ``descending.py``)."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from typing import Any
 _MARKS = NAN, VALUE, NA, NONE = tuple(f"\0down {number}" for number in range(4))
 
 _MIRRORED_BYTES = bytes((254 - byte) % 256 for byte in range(256))
-"""UTF-8 has the order of texts, and no byte 255. So that is free to end a mirrored text."""
+"""A translation table that reverses the sort order of UTF-8 bytes.
+
+UTF-8 preserves the order of strings and never contains the byte 255. No valid byte translates to
+255 either, so that byte can terminate a mirrored string.
+"""
 
 _DAYS = date.min.toordinal() + date.max.toordinal()
 
 
 class WrappedImage:
-    """The image of a value that has none of its own type."""
+    """A wrapper for a descending sort key whose type has no order-reversing transformation."""
 
     __slots__ = ("value",)
 
@@ -25,16 +29,19 @@ class WrappedImage:
 
 
 def mirror(value: Any, wrap: type[WrappedImage] = WrappedImage) -> Any:
-    """Return the mirror image of a value; ``wrap(value)`` if it has none of its own type."""
+    """Return a value that sorts in reverse order, or ``wrap(value)`` if its type has no such
+    value."""
     if type(value).__lt__ is str.__lt__ or (isinstance(value, str) and _is_numpy(value)):
         mirrored = value.encode("utf-8", "surrogatepass").translate(_MIRRORED_BYTES)
         return mirrored.decode("latin-1") + "\xff"
     if type(value) is date:
         return date.fromordinal(_DAYS - value.toordinal())
     if isinstance(value, Decimal):
-        return value.copy_negate()  # a minus would round
+        # Unary minus would round the value to the context's precision.
+        return value.copy_negate()
     if isinstance(value, Real) and type(value).__name__ != "timedelta64":
-        return -int(value) if isinstance(value, Integral) else -value  # numpy's integers overflow
+        # Convert to int first, because negating a NumPy integer can overflow.
+        return -int(value) if isinstance(value, Integral) else -value
     if isinstance(value, datetime) and not getattr(value, "nanosecond", 0):
         offset = value.utcoffset()
         image = datetime.min + (datetime.max - datetime.combine(value.date(), value.time()))
@@ -47,7 +54,7 @@ def _is_numpy(value: Any) -> bool:
 
 
 def original(image: Any) -> Any:
-    """Return the value that has this mirror image."""
+    """Return the original value of a mirror image. This is the inverse of :func:`mirror`."""
     if type(image) is str:
         encoded = image[:-1].encode("latin-1").translate(_MIRRORED_BYTES)
         return encoded.decode("utf-8", "surrogatepass")
@@ -55,7 +62,7 @@ def original(image: Any) -> Any:
 
 
 def as_given(key: Any) -> Any:
-    """Return a key with the original values of its descending parts, to show it to people."""
+    """Return a sort key with the original values of its descending parts, for use in messages."""
     if type(key) is not tuple:
         return key.value if isinstance(key, WrappedImage) else key
     parts = iter(key)

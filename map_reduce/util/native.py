@@ -1,17 +1,21 @@
-"""The innermost loops: compiled if possible, otherwise in Python.
+"""Loads the C extension, declares its interface, and provides pure Python fallbacks.
 
-If there is a C compiler, installing the package builds ``map_reduce._kernel`` from ``native/``.
-Without it, on free-threaded Python, or if ``MAP_REDUCE_COMPILED`` is 0, everything works the same
-way, but slower.
+If a C compiler is available, installing the package builds ``map_reduce._kernel`` from ``native/``.
+The extension is not used if it is missing, on free-threaded Python, or if ``MAP_REDUCE_COMPILED``
+is 0. Everything then works the same way, only more slowly.
 
-Three functions always exist: :func:`count_line_ends`, :func:`lines_of` and :func:`kinds_of`. The
-functions for pairs and groups exist only compiled (:class:`Compiled`): in Python, a call would cost
-more than it saves, so their callers have their own loops instead.
+Three functions are always available: :func:`count_line_ends`, :func:`lines_of` and
+:func:`kinds_of`. The functions for pairs and groups exist only in C (:class:`Compiled`). In Python,
+a call would cost more than it saves, so their callers contain equivalent loops instead.
 
-These loops also handle everything that is not plain. Plain are keys that are str, bytes, numbers
-except NaN, dates, or tuples of these; pairs that are exact tuples of two, with a plain key; and,
-for sums, values that are ints. At anything else, compiled code stops and returns its position, and
-the Python loop continues from there. So only one place checks pairs and keys, and reports errors.
+These Python loops also handle all data that is not *plain*:
+
+- a plain key is a str, bytes, a number other than NaN, a date, or a tuple of these;
+- a plain pair is an exact tuple of length two with a plain key;
+- for sums, a plain value is an int.
+
+The C code stops at anything else and returns its position, and the Python loop continues from
+there. Pairs and keys are therefore validated, and errors reported, in only one place.
 """
 
 from __future__ import annotations
@@ -25,60 +29,81 @@ from typing import Any, Protocol
 from map_reduce.util.native_columns import CompiledColumns, CompiledRows
 
 VERSION = 28
-"""Must equal the version in ``native/kernel.c``. After an update in place, an old compiled module
-can remain; it is then not used."""
+"""The required version of the C extension, which must match ``native/kernel.c``.
+
+An in-place upgrade can leave an old extension behind. It is ignored if its version differs.
+"""
 
 IS_FREE_THREADED = "free-threading" in sys.version
-"""The compiled module relies on the GIL: it has global caches, and borrows the items of lists and
-dicts. Importing it on free-threaded Python would turn the GIL on for the whole program."""
+"""Whether this is a free-threaded build of Python, on which the C extension is not used.
+
+The extension relies on the GIL, because it has global caches and borrows references to list and
+dict items. Importing it would enable the GIL for the whole program.
+"""
 
 
 class CompiledTable(Protocol):
-    """Plain keys (``native/keys.h``), with the sums of their ints, or with all their values
-    (``native/table.h``).
+    """A C hash table that maps plain keys to the sum of their ints, or to all of their values.
 
-    ``add…``, ``group`` and ``merge`` stop at the first pair that they cannot take: one
-    that is not plain, or whose sum would exceed 64 bits.
+    See ``native/table.h`` and ``native/keys.h``. The ``add``, ``group`` and ``merge`` methods stop
+    at the first pair that is not plain, or whose sum would overflow 64 bits.
     """
 
     def add(self, pairs: Any, /) -> int | None:
-        """Add the values of a list of pairs. None: all were added; otherwise the number of added
-        pairs."""
+        """Add the values in a list of pairs to the sums for their keys.
+
+        Return None if all pairs were added, and otherwise the number that were.
+        """
 
     def add_from(self, pairs: Iterator[Any], /) -> int | tuple[Any, ...]:
-        """Add pairs from an iterator. Return their number, or a tuple of those that the caller must
-        add before all later ones."""
+        """Add the values from an iterator of pairs to the sums for their keys.
+
+        Return the number of pairs if the iterator is exhausted. Otherwise return a tuple of pairs
+        that the caller must add itself before any later ones.
+        """
 
     def group(self, pairs: Any, /) -> int | None:
-        """Append the values of a list of pairs, of any type, to their keys. Only for a table that
-        counts, and to which pairs are added in no other way. None: all were taken; otherwise the
-        number of taken pairs."""
+        """Append the values in a list of pairs, which can have any type, to their keys' groups.
+
+        The table must be a counting table, and must not receive pairs in any other way. Return None
+        if all pairs were grouped, and otherwise the number that were.
+        """
 
     def group_from(self, pairs: Iterator[Any], /) -> int | tuple[Any, ...]:
-        """Do the same with an iterator. Returns as :meth:`add_from`."""
+        """Group the pairs from an iterator. The return value is as for :meth:`add_from`."""
 
     def logged(self) -> int:
-        """Return the number of pairs that :meth:`group` has taken."""
+        """Return the number of pairs that :meth:`group` has stored."""
 
     def has_only_ints(self) -> bool:
         """Return whether all keys are ints."""
 
     def listed(self) -> tuple[list[Any], list[int], list[Any]]:
-        """Return the keys in the order of :meth:`deal`, the number of values of each, and all
-        values."""
+        """Return the keys, the number of values for each key, and a flat list of all values.
+
+        The keys are in the order established by :meth:`deal`.
+        """
 
     def merge(self, data: bytes | memoryview, /) -> int | None:
-        """Add the pickled ``(keys, [], sums)`` of another table, in the order of its keys. Nothing
-        is added from other pickles."""
+        """Add another table's pickled ``(keys, [], sums)`` to this table, in the pickle's key
+        order.
+
+        Nothing is added from a pickle in any other format.
+        """
 
     def deal(self, partitions: int, prime: int, /) -> list[int]:
-        """Order the keys by partition (``execution/shuffle/keys.py``), and then as they came.
-        Return the number of keys in each partition."""
+        """Order the keys by partition and then by insertion, and return each partition's key count.
+
+        ``execution/shuffle/keys.py`` defines the partition of a key.
+        """
 
     def pickled(self, first: int, most: int, most_bytes: int, counts: bool, /) -> tuple[bytes, int]:
-        """Return the pickled ``(keys, sums)``, or with ``counts`` ``(keys, [], sums)``, of the next
-        keys from ``first`` on, at most ``most`` keys or about ``most_bytes`` bytes; and their
-        number."""
+        """Pickle a range of keys starting at index ``first``, and return the pickle and the key
+        count.
+
+        The range is limited to ``most`` keys and about ``most_bytes`` bytes. The pickle contains
+        ``(keys, sums)``, or ``(keys, [], sums)`` if ``counts`` is true.
+        """
 
     def clear(self) -> None:
         """Remove all keys, and free their memory."""
@@ -87,68 +112,97 @@ class CompiledTable(Protocol):
 
 
 class CompiledTableType(Protocol):
-    """The class of compiled tables."""
+    """The type object of the C extension's hash tables."""
 
     def __call__(self, seeds: bytes, counts: bool, /) -> CompiledTable:
-        """Return an empty table. ``seeds``: 16 random bytes; ``counts``: each pair counts 1."""
+        """Create an empty table.
+
+        Args:
+            seeds: 16 random bytes for the hash function.
+            counts: whether to count each pair as 1, instead of adding its value.
+        """
 
     def held_bytes(self) -> int:
-        """Return the memory that all tables use."""
+        """Return the total memory used by all tables, in bytes."""
 
 
 class CompiledPairs(Protocol):
-    """Pairs whose keys are all str, all ints of 64 bits, or all other plain keys
-    (``native/pairs.h``). Also a sequence of their keys."""
+    """A C buffer of key-value pairs, which is also a sequence of its keys (``native/pairs.h``).
+
+    The keys must all be strings, all be 64-bit ints, or all be plain keys of other types.
+    """
 
     def add(self, pairs: Any, /) -> int | None:
-        """Add a list of pairs. Returns None if all were added; otherwise the index of the first
-        that was not, because it is not plain, its value is a long text that many pairs share, or
-        its value has a list or dict that is also referenced elsewhere."""
+        """Add a list of pairs. Return None on success, or else the index of the first rejected
+        pair.
+
+        A pair is rejected if it is not plain, if its value is a long string shared by many pairs,
+        or if its value contains a list or dict that is also referenced elsewhere.
+        """
 
     def is_waiting(self) -> bool:
-        """Return whether the last ``add`` has stopped at such a list or dict."""
+        """Return whether the last ``add`` stopped at a list or dict that is referenced
+        elsewhere."""
 
     def add_final(self, pairs: Any, /) -> int | None:
-        """Do what ``add`` does, for pairs whose lists will not change any more."""
+        """Like :meth:`add`, but for pairs whose lists will not be modified again."""
 
     def dumped(self, items: list[Any], /) -> bytes | None:
-        """Return the pickle of a list whose items could be values, but have no lists or dicts. None
-        if pickle has to do it. Only before pairs are added or taken."""
+        """Pickle a list of plain values that contain no lists or dicts.
+
+        Return None if the caller must fall back to ``pickle``. Call this only while the buffer is
+        still empty.
+        """
 
     def take(self, data: bytes | memoryview, /) -> bool:
-        """Add the keys of a pickled ``(keys, counts, values)`` without copying it. Returns False,
-        and adds nothing, if it holds other keys or values, or if ``add`` was called."""
+        """Add the pairs in a pickled ``(keys, counts, values)``, without copying the pickle.
+
+        Return False and add nothing if it contains unsupported keys or values, or if :meth:`add`
+        has been called.
+        """
 
     def sort(self) -> None:
-        """Sort the pairs by their keys. Equal keys keep their order."""
+        """Sort the pairs by key. The sort is stable."""
 
     def deal(self, partitions: int, prime: int, /) -> list[int]:
-        """Sort the pairs by partition (``execution/shuffle/keys.py``). Returns the size of each
-        partition."""
+        """Sort the pairs by partition, and return the size of each partition.
+
+        ``execution/shuffle/keys.py`` defines the partition of a key.
+        """
 
     def pickled(self, first: int, most: int, most_bytes: int, /) -> tuple[bytes, int]:
-        """Return the pickled ``(keys, [], values)`` of the next pairs that were added, at most
-        ``most`` or about ``most_bytes``, and their number."""
+        """Pickle a range of the added pairs starting at ``first``, and return the pickle and its
+        count.
+
+        The range is limited to ``most`` pairs and about ``most_bytes`` bytes. The pickle contains
+        ``(keys, [], values)``.
+        """
 
     def item_bytes(self) -> int:
-        """Return the size of the keys and values that were added."""
+        """Return the total size in bytes of the added keys and values."""
 
     def mean_nested_bytes(self) -> int:
-        """Return the size of the tuples, lists and dicts among the values that were taken, divided
-        by the number of all these values."""
+        """Return the mean number of bytes per value that tuples, lists and dicts account for.
+
+        The mean is over all values loaded with :meth:`take`, including scalars.
+        """
 
     def group(self, in_order: bool, /) -> tuple[int, int]:
-        """Group the pairs by key, sorted or in order of arrival. Returns the number of keys, and of
-        values of the largest group."""
+        """Group the pairs by key, and return the number of keys and the size of the largest group.
+
+        The groups are sorted by key if ``in_order`` is true, and otherwise are in insertion order.
+        """
 
     def groups(
         self, first: int, most: int, most_values: int, /
     ) -> tuple[list[Any], list[list[Any]]]:
-        """Return the next keys, at most ``most`` or with about ``most_values``, and their lists of
-        values."""
+        """Return a range of keys starting at index ``first``, and the list of values for each key.
+
+        The range is limited to ``most`` keys and about ``most_values`` values.
+        """
 
     def clear(self) -> None:
-        """Forget all pairs, and free their memory."""
+        """Remove all pairs, and free their memory."""
 
     def __getitem__(self, at: int, /) -> Any: ...
 
@@ -156,44 +210,48 @@ class CompiledPairs(Protocol):
 
 
 class CompiledCsvParser(Protocol):
-    """Parses the plain rows of CSV (``native/csv_parser.h``)."""
+    """The C extension's parser for simple CSV rows (``native/csv_parser.h``)."""
 
     def parse(self, data: bytes, start: int, rows_max: int, /) -> tuple[list[Any], int]:
-        """Return the rows of complete lines from ``data[start]`` on, up to the first one that
-        Python must read; and the position after them. Each row is one line."""
+        """Parse complete lines from offset ``start``, and return the rows and the offset after
+        them.
+
+        Each row is exactly one line. Parsing stops at the first line that needs the Python parser.
+        """
 
 
 class Compiled(CompiledColumns, CompiledRows, Protocol):
-    """The functions of ``native/`` for pairs and groups.
+    """The interface of the C extension, including its functions for pairs and groups.
 
-    Functions for lists return None if everything was done; otherwise the index of the first item
-    that the caller must handle before all later ones. Functions for iterators return the number of
-    pairs at the end; otherwise a tuple with the pair that the caller must handle next.
+    A function that takes a list returns None if it has processed every item. Otherwise it returns
+    the index of the item that the caller must handle next. A function that takes an iterator
+    returns the number of pairs if the iterator is exhausted. Otherwise it returns a tuple
+    containing the pair that the caller must handle next.
     """
 
     def add_pairs(self, sums: dict[Any, Any], pairs: Any, each: int | None, /) -> int | None:
-        """Add the values, or ``each`` instead of them, to the sums of their keys."""
+        """Add each pair's value, or ``each`` if it is not None, to the sum for the pair's key."""
 
     def add_from(
         self, sums: dict[Any, Any], pairs: Iterator[Any], each: int | None, /
     ) -> int | tuple[Any]:
-        """Do the same with an iterator."""
+        """Like :meth:`add_pairs`, but read the pairs from an iterator."""
 
     def append_pairs(self, groups: dict[Any, list[Any]], pairs: Any, /) -> int | None:
-        """Append the values to the lists of their keys."""
+        """Append each pair's value to the list for its key."""
 
     def append_from(
         self, groups: dict[Any, list[Any]], pairs: Iterator[Any], /
     ) -> int | tuple[Any]:
-        """Do the same with an iterator."""
+        """Like :meth:`append_pairs`, but read the pairs from an iterator."""
 
     def part_pairs(self, keys: list[Any], values: list[Any], pairs: Any, /) -> int | None:
-        """Append the keys, of any type, to one list, and the values to another."""
+        """Unzip pairs onto the ``keys`` and ``values`` lists. The keys can have any type."""
 
     def part_from(
         self, keys: list[Any], values: list[Any], pairs: Iterator[Any], /
     ) -> int | tuple[Any]:
-        """Do the same with an iterator."""
+        """Like :meth:`part_pairs`, but read the pairs from an iterator."""
 
     def deal_out(
         self,
@@ -204,8 +262,11 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         hands_of_held: list[list[Any]],
         /,
     ) -> int | None:
-        """Append each key, and its item of ``held``, to the lists of its partition
-        (``execution/shuffle/keys.py``). There is one list for each partition."""
+        """Append each key, and the corresponding item of ``held``, to the lists for its partition.
+
+        The last two arguments each have one list per partition. ``execution/shuffle/keys.py``
+        defines the partition of a key.
+        """
 
     def extend_lists(
         self,
@@ -215,40 +276,58 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         values: list[Any],
         /,
     ) -> int | None:
-        """Append the next ``counts[i]`` values, or one if ``counts`` is None, to the list of
-        ``keys[i]``."""
+        """Extend the list for each ``keys[i]`` with the next ``counts[i]`` values.
+
+        If ``counts`` is None, each key gets one value.
+        """
 
     def joined(self, lists: list[Any], /) -> list[Any] | None:
-        """Return the items of a list of lists in one list; None if not all are lists."""
+        """Concatenate a list of lists. Return None if any item is not a list."""
 
     def sort_pairs(self, keys: list[Any], values: list[Any], /) -> bool:
-        """Sort both lists by the keys; equal keys keep their order. False: nothing was done,
-        because some keys are not str, or have characters beyond Latin-1."""
+        """Stably sort both lists in place by key, and return whether this succeeded.
+
+        The lists are left unchanged unless all keys are strings of Latin-1 characters.
+        """
 
     def dump_lists(self, lists: tuple[list[Any], ...], /) -> bytes | None:
-        """Return the pickled tuple of one to three lists. None if pickle has to do it, because some
-        items are not plain, or share a list, a dict or a long text (``native/values.h``)."""
+        """Pickle a tuple of one to three lists, or return None if the caller must use ``pickle``.
+
+        That is the case if any item is not plain, or if items share a list, a dict or a long string
+        (``native/values.h``).
+        """
 
     def add_lines(self, text: bytearray, lines: Any, /) -> bool:
-        """Append a str, or each of a list of them, to the text, each with a line feed. False:
-        nothing was done, because one is not plain, or contains a line end."""
+        """Append a string or a list of strings to ``text``, each followed by a newline.
+
+        Return False and append nothing if any string is not plain or contains a line break.
+        """
 
     def keep_freed(self, bytes_max: int, /) -> None:
-        """Let malloc keep up to this much freed memory for later, instead of returning it to the
-        system, which takes time. Does nothing without glibc."""
+        """Let malloc retain up to ``bytes_max`` of freed memory for reuse.
+
+        This avoids the cost of returning the memory to the operating system. It has no effect
+        without glibc.
+        """
 
     def load_lists(self, data: bytes | memoryview, /) -> Any:
-        """Return the value of a pickle that ``dump_lists``, a table or pairs have made. None if
-        pickle has to read it. Equal ints can be one object."""
+        """Load a pickle that was created by :meth:`dump_lists`, a table or a pair buffer.
+
+        Return None if the caller must fall back to ``pickle``. Equal ints in the result can be the
+        same object.
+        """
 
     Table: CompiledTableType
 
     def Pairs(self, sorts: bool = True, /) -> CompiledPairs:
-        """Return empty pairs. ``sorts``: accept only keys that can be put in Python's order."""
+        """Create an empty pair buffer. With ``sorts``, it accepts only keys that it can sort."""
 
     Lookup: type[Any]
-    """``Lookup(data, count, seeds)`` has ``get``, ``[]`` and ``in`` for ``count`` pickled results
-    (``native/lookup.h``). Raises ValueError if they are not of that kind."""
+    """A read-only mapping over pickled results (``native/lookup.h``).
+
+    ``Lookup(data, count, seeds)`` indexes ``count`` results, and supports ``get``, ``[]`` and
+    ``in``. It raises ValueError if the results have unsupported types.
+    """
 
     def CsvParser(
         self,
@@ -260,43 +339,62 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         headers: tuple[tuple[str, ...], ...],
         /,
     ) -> CompiledCsvParser:
-        """Return a parser that stops at rows that equal one of ``headers``. The other arguments are
-        as in :class:`~map_reduce.messages.splits.Rows`. Raises ValueError if the separator is
-        unusual, or if named rows have no columns. Dicts lack the columns whose name is None."""
+        """Create a CSV parser that stops at any row that equals one of ``headers``.
+
+        The other arguments are as for :class:`~map_reduce.messages.splits.Rows`. Columns whose name
+        is None are omitted from dict rows.
+
+        Raises:
+            ValueError: the separator is unsupported, or ``named`` is true but there are no columns.
+        """
 
     def read_cells(self, texts: list[str], type: str, mark: str, /) -> list[Any] | None:
-        """Convert CSV cells as ``native/typed_cells.h`` describes. Returns None if any cell is not
-        plain, or would become a str or a Decimal."""
+        """Convert CSV cells to typed values, as described in ``native/typed_cells.h``.
+
+        Return None if any cell is not plain, or would become a str or a Decimal.
+        """
 
     def are_scalars(self, cells: list[Any], /) -> bool:
-        """Whether each cell is None, or exactly a str, bytes, float, bool, date, naive datetime or
-        int of less than 64 bits."""
+        """Return whether all cells are simple scalars.
+
+        These are None, ints of fewer than 64 bits, naive datetimes, and values of type str, bytes,
+        float, bool or date. Subclasses do not count.
+        """
 
     def rows_of(
         self, names: tuple[Any, ...], columns: tuple[tuple[Any, ...], ...], /
     ) -> list[dict[Any, Any]]:
-        """Return the rows of some columns as dicts."""
+        """Transpose columns into a list of rows, each a dict with the keys ``names``."""
 
     def AsciiLines(self, data: bytes, /) -> Iterator[str]:
-        """Return an iterator over what :func:`lines_of` returns, which knows how many are left
-        (``native/lines.h``). Raises ValueError if the text is not ASCII."""
+        """Return an iterator over the lines that :func:`lines_of` would return
+        (``native/lines.h``).
+
+        The iterator knows how many lines remain. Raise ValueError if ``data`` is not ASCII.
+        """
 
     def add_words(self, table: CompiledTable, lines: bytes, lowers: bool, /) -> bool:
-        """Count the words of some lines, as ``maps.words`` does. False: Python must handle some of
-        them, and the table can no longer be used.
+        """Count the words in ``lines`` into ``table``, splitting them as ``maps.words`` does.
 
-        ``lowers``: as ``lower_words``; ASCII letters must already be in lower case.
+        Return False if some words need the Python implementation. The table is then unusable.
+
+        Args:
+            lowers: behave like ``lower_words``. ASCII letters must already be in lower case.
         """
 
     def add_whole_lines(self, table: CompiledTable, lines: bytes, /) -> bool:
-        """Do the same with each line, as ``maps.lines`` does."""
+        """Like :meth:`add_words`, but count whole lines, as ``maps.lines`` does."""
 
     def find(self, data: bytes, text: bytes, start: int, /) -> int:
-        """``data.find(text, start)``, faster if the text is rare. It must not be empty."""
+        """Like ``data.find(text, start)``, but faster for a rare, non-empty ``text``."""
 
     def take_results(self, results: dict[Any, Any], data: Any, start: int, /) -> int:
-        """Put the keys and values of consecutive pickled ``(keys, values)`` into the dict, from
-        ``data[start]`` on. Return where one begins that ``load_lists`` cannot read, or the end."""
+        """Load consecutive ``(keys, values)`` pickles into ``results``, starting at offset
+        ``start``.
+
+        Return the offset of the first pickle that :meth:`load_lists` cannot read, or the end of
+        ``data``.
+        """
 
 
 def python_count_line_ends(data: bytes | bytearray, start: int, end: int) -> int:
@@ -305,22 +403,23 @@ def python_count_line_ends(data: bytes | bytearray, start: int, end: int) -> int
 
 
 def python_lines_of(data: bytes) -> list[str]:
-    """Return the lines of UTF-8 text, without their ends, which are ``\\n`` or ``\\r\\n``.
+    r"""Decode UTF-8 data and split it into lines, without their ``\n`` or ``\r\n`` terminators.
 
     Raises:
-        UnicodeDecodeError: the text is not UTF-8.
+        UnicodeDecodeError: the data is not valid UTF-8.
     """
     return split_lines(data.decode())
 
 
 def python_kinds_of(values: Collection[Any]) -> set[type]:
-    """Return the types of some values."""
+    """Return the set of the values' types."""
     return set(map(type, values))
 
 
 def split_lines(text: str) -> list[str]:
-    """Return the lines of decoded text, without their ends."""
-    if "\r" in text:  # finding one character is a hundred times faster than two
+    """Split a string into lines, without their terminators."""
+    # Check first, because searching for one character is a hundred times faster than for two.
+    if "\r" in text:
         text = text.replace("\r\n", "\n")
     lines = text.split("\n")
     if not lines[-1]:
@@ -329,7 +428,7 @@ def split_lines(text: str) -> list[str]:
 
 
 def bytes_of_tables() -> int:
-    """Return the memory that all tables use."""
+    """Return the total memory used by the C extension's hash tables, in bytes."""
     return 0 if compiled is None else compiled.Table.held_bytes()
 
 

@@ -1,4 +1,4 @@
-"""Finds values in nested mappings by names such as ``user.id``."""
+"""Looks up values in nested mappings by dotted names such as ``user.id``."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ MISSING: Any = object()
 
 
 def find_nested(row: Mapping[Any, Any], name: object) -> Any:
-    """Return the value of a key, or of keys that are joined by dots; else :data:`MISSING`.
+    """Return the value for a key or a dotted path of keys, or :data:`MISSING` if there is none.
 
-    A key that itself contains dots wins. Everything inside a null is null, as in SQL.
+    A key that itself contains dots takes precedence over a path. As in SQL, any field of a null
+    value is null.
     """
     if name in row:
         return row[name]

@@ -1,26 +1,26 @@
-"""Define one total order of keys and values, based on Python's ``<``.
+"""Defines a total order for keys and values, based on Python's ``<``.
 
-Different processes must always sort the same values in the same way, whatever their first order.
-Python's ``<`` ensures that for texts and for numbers; these rules add the rest::
+All processes must sort the same values in the same way, whatever their initial order. Python's
+``<`` guarantees this for strings and for numbers. These rules cover the other cases::
 
-    None          comes before everything else, also inside tuples and lists; pandas' NA is next
-    NaN           comes after all other numbers, also inside tuples and lists; all NaNs are equal.
-                  NaT (numpy, pandas) comes after all other times
-    sets          cannot be sorted: ``<`` means "is part of", which leaves most sets unordered
-    mixed types   cannot be sorted, except for those that Python compares, such as int and float
+    None          sorts before everything else, even inside tuples and lists; pandas' NA is next
+    NaN           sorts after all other numbers, even inside tuples and lists; all NaNs are equal.
+                  NaT (NumPy, pandas) sorts after all other times
+    sets          cannot be sorted: ``<`` means "is a subset of", which is only a partial order
+    mixed types   cannot be sorted, unless Python can compare them, as with int and float
 
-Values that cannot be compared raise an :class:`IncomparableError` with both of them. Objects of
-classes that define ``<`` are compared by it; the class must define a total order. If neither of two
-objects is smaller, they keep their first order.
+Comparing incomparable values raises an :class:`IncomparableError` that contains both values.
+Instances of a class that defines ``<`` are compared with that operator, which must be a total
+order. Sorting is stable.
 
-There are three ways to sort in this order, and values are sorted by the fastest one that is right
-for all of them:
+There are three ways to sort in this order. Each sort uses the fastest one that is correct for all
+of its values:
 
-1. as they are, by C code, if Python's own order is the same;
-2. by :func:`rank`, if they are numbers, texts, times, ``None``, and tuples and lists of these. It
-   returns another value for each, which C code compares in this order;
-3. by :class:`Ranked`, which calls :func:`less` for each comparison, and is about twenty times
-   slower. It also finds the two values that cannot be compared, after another way has failed.
+1. Without a key function, entirely in C, if Python's own order is the same.
+2. By :func:`rank`, for numbers, strings, times, ``None``, and tuples and lists of these. It maps
+   each value to a tuple that C code compares in this order.
+3. By :class:`Ranked`, which calls :func:`less` for each comparison and is about twenty times
+   slower. It is also used to identify the two incomparable values after a faster way has failed.
 """
 
 from __future__ import annotations
@@ -42,34 +42,34 @@ Key = Callable[[Any], Any]
 Result = TypeVar("Result")
 
 PLAIN = frozenset((str, bytes, int, bool))
-"""Types whose values have a total order without exceptions."""
+"""Types whose values are totally ordered by ``<``, with no special cases such as NaN."""
 
 _NUMBERS = frozenset((int, bool, float))
 _SCALARS = PLAIN | {float, date, datetime}
-"""Exact types that Python's ``<`` compares in this order inside tuples, except for NaN."""
+"""Exact types that Python's ``<`` orders correctly inside tuples, apart from NaN."""
 
 _SPECIALLY_ORDERED = (type(None), Real, Decimal, tuple, list, set, frozenset)
-"""Types whose ``<`` is not this order, at least for some of their values."""
+"""Types for which Python's ``<`` differs from this module's order for at least some values."""
 
 _LIBRARIES = frozenset(("numpy", "pandas"))
-"""Libraries with missing values that are no numbers and are unequal to themselves."""
+"""Libraries with non-numeric missing values, such as NaT, that are not equal to themselves."""
 
 DEPTH_MAX = 10_000
-"""Greatest depth of nested tuples or lists. A deeper one probably contains itself."""
+"""Maximum nesting depth of tuples and lists. A deeper value probably contains itself."""
 
 _RANKED = frozenset(("datetime64", "timedelta64", "Timestamp", "Timedelta", "NaTType", "NAType"))
-"""Types of these libraries, besides their numbers, that have a :func:`rank`."""
+"""Names of the non-numeric NumPy and pandas types that :func:`rank` supports."""
 
 _END, _NONE, _NA, _VALUE, _NAT, _NAN = range(6)
-"""The parts of ranks, in their order."""
+"""The tags in the tuples that :func:`rank` returns, in ascending sort order."""
 
 
 class IncomparableError(TypeError):
-    """Two values that cannot be ordered.
+    """Raised when two values cannot be ordered.
 
     Attributes:
         values: the two values.
-        parts: the parts that cannot be ordered: the values themselves, or elements of tuples.
+        parts: the incomparable parts, which are either the values themselves or elements of them.
     """
 
     def __init__(self, values: tuple[Any, Any], parts: tuple[Any, Any]) -> None:
@@ -83,7 +83,7 @@ class IncomparableError(TypeError):
 
     @property
     def reason(self) -> str:
-        """The reason, as a clause."""
+        """A clause that explains why the values cannot be compared."""
         one, other = (type(part).__name__ for part in self.parts)
         if one == other:
             return f"values of type {one} have no order"
@@ -91,7 +91,7 @@ class IncomparableError(TypeError):
 
 
 class Ranked:
-    """A value that is compared in this order."""
+    """A sort key wrapper that compares values with :func:`less`."""
 
     __slots__ = ("value",)
 
@@ -103,7 +103,7 @@ class Ranked:
 
 
 def less(one: Any, other: Any) -> bool:
-    """Whether ``one`` comes before ``other``.
+    """Return whether ``one`` sorts before ``other`` in this module's total order.
 
     Raises:
         IncomparableError: the values cannot be ordered.
@@ -111,9 +111,9 @@ def less(one: Any, other: Any) -> bool:
     """
     if not _are_same_sequence_type(one, other):
         return _is_less(one, other)
-    # For each level, from the outermost on, the elements that are still to be compared, and the
-    # difference in length, which decides if all elements are equal. A recursion would fail for deep
-    # keys.
+    # Use an explicit stack, because recursion would fail on deeply nested keys. Each level holds
+    # the element pairs that remain to be compared, and the difference in length, which breaks the
+    # tie if all elements are equal.
     levels: list[tuple[Iterator[tuple[Any, Any]], int]] = [(iter(((one, other),)), 0)]
     try:
         while levels:
@@ -130,14 +130,16 @@ def less(one: Any, other: Any) -> bool:
                     if _is_less(right, left):
                         return False
                 except IncomparableError:
-                    if not _are_equal(left, right):  # as in Python, equal elements need no order
+                    # As in Python's own comparisons, equal elements do not have to be orderable.
+                    if not _are_equal(left, right):
                         raise
             else:
                 levels.pop()
                 if otherwise:
                     return otherwise < 0
     except IncomparableError as error:
-        from map_reduce.util.mirror_images import as_given  # late: only this error needs it
+        # Imported lazily, because only this error path needs it.
+        from map_reduce.util.mirror_images import as_given
 
         parts = as_given(error.parts[0]), as_given(error.parts[1])
         raise IncomparableError((as_given(one), as_given(other)), parts) from error
@@ -149,7 +151,7 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _is_less(one: Any, other: Any) -> bool:
-    """Compare two values that are not both tuples or both lists."""
+    """Return whether ``one`` sorts before ``other``, for anything but two tuples or two lists."""
     if one is None or is_missing(other):
         return one is None and other is not None
     if is_missing(one):
@@ -161,23 +163,25 @@ def _is_less(one: Any, other: Any) -> bool:
     try:
         return bool(one < other) or (is_nan(other) and not is_nan(one))
     except IncomparableError:
-        raise  # one of them is a wrapper, which has named the values themselves
+        # One operand is a wrapper, and its error already refers to the unwrapped values.
+        raise
     except TypeError as error:
         raise _incomparable(one, other) from error
     except ValueError as error:
-        if _is_of_library(type(one)):  # type: ignore[arg-type]  # arrays give no single answer
+        # Comparing arrays gives an array, whose truth value is ambiguous.
+        if _is_of_library(type(one)):  # type: ignore[arg-type]
             raise _incomparable(one, other) from error
         raise
 
 
 def is_missing(value: Any) -> bool:
-    """Whether the value is None, or the NA of pandas, which means a missing value of any type."""
+    """Return whether a value is None or ``pandas.NA``, which marks a missing value of any type."""
     kind: Any = type(value)
     return value is None or (kind.__name__ == "NAType" and _is_of_library(kind))
 
 
 def is_nan(value: Any) -> bool:
-    """Whether the value is a NaN of any number type, or a NaT."""
+    """Return whether a value is a NaN of any numeric type, or a NaT."""
     if isinstance(value, Decimal):
         return value.is_nan()
     if isinstance(value, Real):
@@ -185,18 +189,19 @@ def is_nan(value: Any) -> bool:
     if not _is_of_library(type(value)):  # type: ignore[arg-type]  # types are hashable
         return False
     differs: Any = value != value
-    return type(differs).__name__ in ("bool", "bool_") and bool(differs)  # no array, and not NA
+    # For arrays and pandas.NA, the comparison does not return a bool.
+    return type(differs).__name__ in ("bool", "bool_") and bool(differs)
 
 
 def rank(value: Any) -> Any:
-    """Return a value that compares with other values' ranks as the values do in this order.
+    """Return a sort key for ``value`` that Python's ``<`` compares in this module's total order.
 
-    The rank is a flat tuple of the parts of ``value``, whatever their depth: ``_VALUE`` and a
-    value, ``_NONE``, or the end of a tuple or list. So the time to compare nested values grows only
-    with their size.
+    The key is a flat tuple, however deeply ``value`` is nested. Each part of the value contributes
+    ``_VALUE`` and the part itself, or a tag such as ``_NONE``, and ``_END`` closes a tuple or list.
+    The time to compare nested values is therefore linear in their size.
 
     Raises:
-        TypeError: values of this type have no rank.
+        TypeError: the value's type is not supported.
         RecursionError: the value contains itself.
     """
     if type(value) in PLAIN:
@@ -244,7 +249,7 @@ def _too_deep() -> RecursionError:
 
 @lru_cache(maxsize=1024)
 def _has_ranks(kind: Any) -> bool:
-    """Whether a type can have ranks; for tuples and lists it depends on their elements."""
+    """Return whether :func:`rank` supports a type. Elements of tuples and lists are not checked."""
     if issubclass(kind, Real | Decimal | type(None)):
         return True
     if issubclass(kind, str | bytes | tuple | list):
@@ -258,9 +263,11 @@ def _is_of_library(kind: Any) -> bool:
 
 
 def choose_sort_key(values: Sequence[Any], scalars: frozenset[type] = _SCALARS) -> Key | None:
-    """Return the key function to sort ``values``; None if Python's ``<`` already has this order for
-    them, or raises TypeError. Tuples need a key function if an element's type is not in
-    ``scalars``."""
+    """Return the fastest key function that sorts ``values`` correctly, or None if none is needed.
+
+    None means that Python's ``<`` either gives the right order or raises TypeError. Tuples need a
+    key function if the type of any element is not in ``scalars``.
+    """
     kinds = kinds_of(values)
     if kinds <= _NUMBERS:
         return rank if float in kinds and any(map(ne, values, values)) else None
@@ -285,18 +292,19 @@ def _ranks_of_kinds(kinds: set[type]) -> Key:
 def in_order(
     values: Iterable[Any], key: Key | None = None, *, descending: bool = False
 ) -> list[Any]:
-    """Return ``values`` sorted in this order, or sorted by the results of ``key``.
+    """Return ``values`` sorted in this module's total order, optionally by a ``key`` function.
 
-    Equal values keep their order, also with ``descending``.
+    The sort is stable, even with ``descending``.
 
     Raises:
         IncomparableError: two of the values cannot be ordered.
-        Exception: any exception that ``key``, or a class's own ``<``, raises.
+        Exception: any exception raised by ``key`` or by a class's own ``<``.
     """
     values = list(values)
     if key is None:
         return _in_order(values, descending)
-    ranks = [key(value) for value in values]  # map() would take a StopIteration for the end
+    # Avoid map(), which would mistake a StopIteration raised by `key` for the end of the values.
+    ranks = [key(value) for value in values]
 
     def order(ranked: Key | None) -> list[int]:
         by = ranks if ranked is None else list(map(ranked, ranks))
@@ -307,7 +315,8 @@ def in_order(
 
 def _in_order(values: list[Any], descending: bool) -> list[Any]:
     nones: list[None] = []
-    if type(None) in kinds_of(values):  # sorting is faster without them
+    # Sorting is faster without the None values, so set them aside.
+    if type(None) in kinds_of(values):
         present = [value for value in values if value is not None]
         nones = [None] * (len(values) - len(present))
         values = present
@@ -318,18 +327,20 @@ def _in_order(values: list[Any], descending: bool) -> list[Any]:
 
 
 def call_with_sort_key(compare: Callable[[Key | None], Result], values: Sequence[Any]) -> Result:
-    """Return the result of ``compare``, which gets the key function to compare ``values`` with.
+    """Call ``compare`` with the key function that orders ``values`` correctly, and return its
+    result.
 
     Raises:
         IncomparableError: two of the values cannot be ordered.
-        Exception: any exception that a class's own ``<`` raises.
+        Exception: any exception raised by a class's own ``<``.
     """
     ranked = choose_sort_key(values)
     if ranked is not Ranked:
         try:
             return compare(ranked)
         except TypeError:
-            pass  # Ranked finds the two values
+            # Retry with Ranked, whose error identifies the two incomparable values.
+            pass
     return compare(Ranked)
 
 
@@ -339,7 +350,8 @@ def _incomparable(one: Any, other: Any) -> IncomparableError:
 
 
 def _are_same_sequence_type(one: Any, other: Any) -> bool:
-    """Whether both are tuples, or both lists, and so are compared element by element."""
+    """Return whether the values are both tuples or both lists, and so compare element by
+    element."""
     return (_is_a(tuple, one) and _is_a(tuple, other)) or (_is_a(list, one) and _is_a(list, other))
 
 

@@ -1,7 +1,7 @@
-"""Lets a user function exclude its set-up from the time that is measured for a record.
+"""Lets a user function exclude its setup work from the time measured for a record.
 
-The attempt that owns the clock and the function that stops it do not know each other, so they meet
-in a context variable.
+The attempt that owns the clock and the function that pauses it have no reference to each other, so
+they communicate through a context variable.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ _PAUSE: ContextVar[PauseClock] = ContextVar(
 
 
 def task_setup() -> AbstractContextManager[None]:
-    """Wrap work that a function does for its task, not for its present record. Otherwise that
-    record would seem heavy, and other records would be given to another worker, which would do the
-    same work again."""
+    """Return a context manager that pauses the per-record clock during a task's one-time setup.
+
+    Otherwise the current record would appear slow, and the remaining records would be moved to
+    another worker, which would repeat the setup.
+    """
     return _PAUSE.get()()
 
 
 @contextmanager
 def using_clock_pause(pause: PauseClock) -> Iterator[None]:
-    """Use ``pause`` to stop the clock in :func:`task_setup`."""
+    """Make :func:`task_setup` pause the clock with ``pause`` for the duration of a block."""
     token = _PAUSE.set(pause)
     try:
         yield

@@ -1,14 +1,15 @@
-"""Removes passwords, signatures and tokens from text that is shown or stored.
+"""Removes passwords, signatures and tokens from text that is displayed or stored.
 
-This module knows a secret by its place in the text. There are two rules:
+This module recognises a secret by its position in the text. There are two rules:
 
-- An address that the library opens loses its password and its whole query, because a signature
-  can have any name: :func:`redact_address`, :func:`redact_store_error`, :func:`redact_arguments`.
-- Other text, such as a bad record, loses only passwords in addresses and the values of parameters
-  with names like ``signature`` or ``token``, because the user needs the rest: :func:`redact`.
-  It also loses the values of secret environment variables (``secret_values.py``).
+- From a URL that the library opens, the password and the entire query string are removed, because a
+  signature parameter can have any name. See :func:`redact_address`, :func:`redact_store_error` and
+  :func:`redact_arguments`.
+- From other text, such as a bad record, less is removed, because the user needs the rest.
+  :func:`redact` removes only passwords in URLs, the values of parameters with names like
+  ``signature`` or ``token``, and the values of secret environment variables (``secret_values.py``).
 
-Every process imports this module, so its patterns are compiled only when they are used.
+Every process imports this module, so its patterns are compiled only on first use.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ WEB_SCHEMES = ("http", "https")
 S3_SCHEMES = ("s3", "s3a", "s3n")
 
 SECRET_LENGTH_MIN = 4
-"""Shorter values are not searched for in a message, since they would match ordinary words."""
+"""Minimum length of a secret to search for in messages. Shorter ones would match ordinary words."""
 
 _PASSWORD = "password|passwd|pwd"
 _SECRET = rf"{_PASSWORD}|token|secret|signature|credentials?|(?:api|access|secret|account)[-_]?key"
@@ -31,16 +32,18 @@ _SECRET_PARAMETER = (
     r"|sig|key|delegation)(?:=|%3D))"
 )
 _SECRET_FLAG = rf"(?i)[\w.-]*(?:{_SECRET})"
-_SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{1,20}:/{1,2}"  # pathlib turns two slashes into one
+# Accept a single slash too, because pathlib collapses the double slash in a URL.
+_SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{1,20}:/{1,2}"
 _UP_TO_PUNCTUATION = r"""[^\s'"),.:;>\]}]"""
 _REST_OF_WORD = rf"(?:\S*{_UP_TO_PUNCTUATION})?"
 
 
 def split_address(address: str) -> tuple[str, str, str, str]:
-    """Split an address into scheme, credentials, location, and query with its ``?`` or ``#``.
+    """Split a URL into its scheme, credentials, location, and query (including the ``?`` or ``#``).
 
-    A password is also found if it contains a slash or another character that needs an escape. In
-    stores, ``?`` is a wildcard or a part of a name, unless a secret parameter follows.
+    A password is recognised even if it contains a slash or another character that should be
+    escaped. In an object store URL, ``?`` is a wildcard or part of a name, unless a secret
+    parameter follows.
     """
     scheme, _, rest = address.partition("://")
     is_web = scheme.lower() in WEB_SCHEMES
@@ -48,7 +51,8 @@ def split_address(address: str) -> tuple[str, str, str, str]:
     match = re.match(rf"(?!arn:)[^/?#:\[]*:{port}[^@]*@(?:[^/?#]*@)?", rest)
     match = match or re.match(r"[^/?#]*@", rest)
     credentials = ""
-    if match and (is_web or ":" in match[0]):  # in a store, a single name can be a container
+    # In an object store URL, a name before the @ without a password can be a container name.
+    if match and (is_web or ":" in match[0]):
         credentials = match[0][:-1]
         rest = rest[match.end() :]
     query = re.search("[?#]", rest)
@@ -58,20 +62,22 @@ def split_address(address: str) -> tuple[str, str, str, str]:
 
 
 def redact_address(address: str) -> str:
-    """Return an address without its credentials and its query."""
+    """Return a URL without its credentials and query string."""
     scheme, _, location, query = split_address(address)
     return _redact_patterns(f"{scheme}://{location}") + ("?…" if query else "")
 
 
 def public_name(address: str) -> str:
-    """Return the name of a file at an address: the redacted address, and a digest of its query.
+    """Return a name for a remote file that is safe to show: its redacted URL and a digest of its
+    query.
 
-    Passwords are no part of the digest, because a weak one could be found by trying.
+    Passwords are excluded from the digest, because a weak password could be brute-forced from it.
     """
     query = split_address(address)[3]
     if not query:
         return redact_address(address)
-    from hashlib import blake2b  # late: few addresses have a query
+    # Imported lazily, because few URLs have a query string.
+    from hashlib import blake2b
 
     query = re.sub(rf"(?i)({_PASSWORD})=[^&]*", r"\1", query)
     digest = blake2b(query.encode("utf-8", "surrogatepass"), digest_size=6).hexdigest()
@@ -79,15 +85,15 @@ def public_name(address: str) -> str:
 
 
 def redact(text: str) -> str:
-    """Return any text without the passwords of addresses, and without the values of secret
-    parameters and variables."""
+    """Remove URL passwords, and the values of secret parameters and variables, from any text."""
     return _redact_patterns(_hide_variables(text))
 
 
 def _hide_variables(text: str) -> str:
     if not (text and (secrets := known_secrets())):
         return text
-    from map_reduce.util.secret_values import hide  # late: many programs have no secret
+    # Imported lazily, because many programs have no secrets.
+    from map_reduce.util.secret_values import hide
 
     return hide(text, secrets)
 
@@ -105,14 +111,16 @@ def _redact_patterns(text: str) -> str:
 
 
 def redact_links(text: str) -> str:
-    """Return a text without the credentials and queries of the web addresses in it."""
+    """Remove the credentials and query strings from all HTTP URLs in a string."""
     text = re.sub(r"(?i)(https?:/{1,2})[^\s/?#]*@", r"\1", redact(text))
     return re.sub(rf"(?i)(https?:/[^\s?]*)\?{_REST_OF_WORD}", r"\1?…", text)
 
 
 def redact_argument(word: str) -> str:
-    """Return a path or a word of a command without secrets. If it ends in an address, that address
-    can contain spaces."""
+    """Remove secrets from a path or a command-line argument.
+
+    If the argument ends with a URL, that URL can contain spaces.
+    """
     match = re.fullmatch(r"(?s)(\s*\S*?)([A-Za-z][A-Za-z0-9+.-]+)(:/{1,2})(.*)", word)
     if match is None:
         return redact_links(word)
@@ -122,7 +130,7 @@ def redact_argument(word: str) -> str:
 
 
 def redact_arguments(words: Sequence[str]) -> list[str]:
-    """Return the words of a command without secrets, including the values of flags like
+    """Remove secrets from command-line arguments, including the values of flags like
     ``--token``."""
     redacted = []
     for before, word in zip(["", *words], words, strict=False):
@@ -137,14 +145,16 @@ def redact_arguments(words: Sequence[str]) -> list[str]:
 
 
 def mask_arguments(pickled: bytes, words: Sequence[str]) -> bytes:
-    """Overwrite the secrets of a command in a pickle, which stays valid because no length changes.
+    """Overwrite the secrets of command-line arguments in a pickle.
 
-    A word is found by its text and the length before it, so other strings are not touched.
+    No length changes, so the pickle stays valid. Each argument is matched together with its length
+    prefix, so other strings are not affected.
     """
     for word, redacted in zip(words, redact_arguments(words), strict=True):
         if word != redacted:
             secret = word.encode("utf-8", "surrogatepass")
             size = len(secret)
+            # Pickle's SHORT_BINUNICODE or BINUNICODE opcode, followed by the length.
             start = b"\x8c%c" % size if size < 256 else b"X" + size.to_bytes(4, "little")
             mask = redacted.replace("…", "*").encode("ascii", "replace").ljust(size, b"*")[:size]
             if size >= SECRET_LENGTH_MIN:
@@ -153,15 +163,16 @@ def mask_arguments(pickled: bytes, words: Sequence[str]) -> bytes:
 
 
 def redact_store_error(text: str, address: str, secrets: Iterable[str]) -> str:
-    """Return the message of a store's library without secrets.
+    """Remove secrets from an error message of an object store's client library.
 
-    The library or the server can repeat parts of the address in any form, so the parts are also
-    searched for one by one.
+    The library or the server can echo parts of the URL in any form, so each part is also searched
+    for separately.
 
     Args:
-        secrets: further values to remove, such as those of ``storage_options``.
+        secrets: additional values to remove, such as the values in ``storage_options``.
     """
-    from urllib.parse import quote, unquote  # late: only errors need it
+    # Imported lazily, because only error handling needs it.
+    from urllib.parse import quote, unquote
 
     text = redact_links(text)
     forms = {

@@ -1,4 +1,4 @@
-"""Reads from the exception of an HTTP client whether, and when, to ask the server again."""
+"""Inspects an HTTP client's exception to decide whether and when to retry the request."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _AWS_THROTTLING_CODES = (
     "RequestLimitExceeded",
     "SlowDown",
 )
-"""Substrings of the error codes of AWS services that throttle with the status 400 or 503."""
+"""Substrings of the error codes that AWS services use for throttling with status 400 or 503."""
 
 
 def is_lasting(error: BaseException) -> bool:
-    """Whether a server has said that the same request would fail again, even after a wait."""
+    """Return whether an error is permanent, meaning that the server would also reject a retry."""
     if _names_wait(error):
         return False
     advice = str(_read_header(error, "X-Should-Retry")).lower()
@@ -31,9 +31,9 @@ def is_lasting(error: BaseException) -> bool:
 
 
 def read_http_status(error: BaseException) -> int | None:
-    """Return the status in an exception of an HTTP client; None for other exceptions.
+    """Return the status code in an HTTP client's exception, or None for other exceptions.
 
-    For boto3, only 429 is reported. AWS also uses the status 400 for transient errors, so its other
+    For boto3, only 429 is reported. AWS also uses status 400 for transient errors, so its other
     statuses do not show whether a retry can succeed.
     """
     for holder in (error, getattr(error, "response", None)):
@@ -45,16 +45,16 @@ def read_http_status(error: BaseException) -> int | None:
 
 
 def is_throttled(error: BaseException) -> bool:
-    """Whether a service has asked its client to slow down."""
+    """Return whether an error means that the service is rate limiting the client."""
     code = str(_get_nested(getattr(error, "response", None), "Error", "Code"))
     return read_http_status(error) == 429 or any(part in code for part in _AWS_THROTTLING_CODES)
 
 
 def read_retry_after_s(error: BaseException) -> float:
-    """Return the wait that an exception names; 0 if it names none.
+    """Return the retry delay in seconds that an exception specifies, or 0 if there is none.
 
-    The wait can be in an attribute ``retry_after``, in a header, or in the body of a Google API
-    error. ``Retry-After`` has only whole seconds, so ``Retry-After-Ms`` comes first.
+    The delay can be in a ``retry_after`` attribute, a header, or the body of a Google API error.
+    ``Retry-After-Ms`` takes precedence over ``Retry-After``, which has only whole seconds.
     """
     exact_s = _to_seconds(_read_header(error, "Retry-After-Ms")) / 1000
     header_s = exact_s or _to_seconds(_read_header(error, "Retry-After"))
@@ -63,8 +63,11 @@ def read_retry_after_s(error: BaseException) -> float:
 
 
 def _read_retry_delay_s(error: BaseException) -> float:
-    """Read a ``retryDelay`` such as "20s" from the response body, which google-genai stores in
-    ``details``. Return 0 if there is none."""
+    """Return the ``retryDelay`` of a Google API error in seconds, or 0 if there is none.
+
+    The delay is a string such as "20s" in the response body, which google-genai stores in
+    ``details``.
+    """
     entries = _get_nested(getattr(error, "details", None), "error", "details")
     for entry in entries if isinstance(entries, list) else ():
         if isinstance(delay := _get_nested(entry, "retryDelay"), str):
@@ -80,13 +83,16 @@ def _get_nested(value: object, *keys: str) -> object:
 
 
 def _names_wait(error: BaseException) -> bool:
-    """A header also counts if its wait is 0, or its date has passed."""
+    """Return whether an error specifies a retry delay, even a header with 0 or a past date."""
     headers = (_read_header(error, name) for name in ("Retry-After", "Retry-After-Ms"))
     return any(headers) or read_retry_after_s(error) > 0
 
 
 def _read_header(error: BaseException, name: str) -> object:
-    """The exceptions of urllib and aiohttp have headers. Those of others have a ``response``."""
+    """Return a response header from an HTTP client's exception, or None if it is absent.
+
+    urllib and aiohttp store the headers on the exception, and other clients on its ``response``.
+    """
     for holder in (error, getattr(error, "response", None)):
         get = getattr(getattr(holder, "headers", None), "get", None)
         if get is not None and (value := get(name) or get(name.lower())):
@@ -95,7 +101,8 @@ def _read_header(error: BaseException, name: str) -> object:
 
 
 def _to_seconds(value: object) -> float:
-    """Read seconds, a timedelta or a date of HTTP. Anything else is 0."""
+    """Convert a number, timedelta or HTTP date to a delay in seconds. Return 0 for anything
+    else."""
     if hasattr(value, "total_seconds"):
         value = value.total_seconds()
     if not isinstance(value, int | float | str):
@@ -108,7 +115,7 @@ def _to_seconds(value: object) -> float:
 
 
 def parse_http_date(text: str) -> float:
-    """Return the seconds since 1970; 0 if the text is no date."""
+    """Parse an HTTP date into a Unix timestamp. Return 0 if the string is not a valid date."""
     try:
         date = parsedate_to_datetime(text)
     except (ValueError, OverflowError):

@@ -1,4 +1,5 @@
-"""Lets a function for whole tasks ask about its task, and tell that it is still at work."""
+"""Lets a function that processes a whole task query that task, and report that it is still
+alive."""
 
 from __future__ import annotations
 
@@ -10,13 +11,16 @@ from types import MappingProxyType
 
 
 class RunningTask:
-    """A task as its functions see it. This class itself serves outside of tasks.
+    """The current task, as seen by the functions that it calls.
+
+    This base class provides the defaults that apply outside any task.
 
     Attributes:
-        number: differs between the map tasks of a job, and between its reduce tasks.
-        input: the number of the input that it maps, in a stage or in a job with a seed.
-        shared_files: the files of the blocks that its split shares with others, by their names.
-        has_fallback_node: whether its loop has another node to try if this one cannot run it.
+        number: unique among a job's map tasks, and among its reduce tasks.
+        input: the index of the input that the task maps, in a stage or in a seeded job.
+        shared_files: the files of the blocks that the task's split shares with other splits, by
+            name.
+        has_fallback_node: whether the task's loop can try another node if this node cannot run it.
     """
 
     number = 0
@@ -25,28 +29,28 @@ class RunningTask:
     shared_files: Mapping[str, Path] = MappingProxyType({})
 
     def keep_alive(self) -> None:
-        """Start the time limit of the present record or key again. Any thread can call this."""
+        """Restart the timeout for the current record or key. Any thread can call this method."""
 
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
-        """Return where a line of an input file begins, and how many bytes of that file the task
-        has from there on."""
+        """Return a line's byte offset in an input file, and how many bytes the task has from
+        there."""
         return 0, 0
 
 
 _TASK: ContextVar[RunningTask | None] = ContextVar("the running task", default=None)
 
 DOWNLOADS: ContextVar[Path | None] = ContextVar("the folder for downloads", default=None)
-"""Where the running task shares downloads with the other tasks of its job on this node."""
+"""The folder in which the current task shares downloads with its job's other tasks on this node."""
 
 
 def running_task() -> RunningTask:
-    """Return the task that this thread runs."""
+    """Return the task that the current thread is running."""
     return _TASK.get() or RunningTask()
 
 
 @contextmanager
 def running(task: RunningTask) -> Iterator[None]:
-    """Let :func:`running_task` return this task."""
+    """Make :func:`running_task` return ``task`` for the duration of a block."""
     token = _TASK.set(task)
     try:
         yield

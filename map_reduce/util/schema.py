@@ -1,10 +1,11 @@
-"""The one value that says which columns a pipeline has, and the types that are known.
+"""The schema of a pipeline: its column names, and their types where known.
 
-``client/pipeline/planning/known_columns.py`` finds it. It is what the steps and the files promise,
-but a function can change a row in place, and files can differ. So it never changes a value or hides
-a column: a type holds only if the values fit it, and the names are for a result without rows.
+``client/pipeline/planning/known_columns.py`` infers the schema from the steps and the input files.
+It can be wrong, because a function can modify a row in place and files can differ from each other.
+A schema therefore never changes a value or hides a column. A type is applied only if the values fit
+it, and the names are used only for a result without rows.
 
-Pickled plans name these classes, so their names and the order of their fields are a format.
+Pickled plans refer to these classes, so their names and field order must not change.
 """
 
 from __future__ import annotations
@@ -15,16 +16,17 @@ import msgspec
 
 
 class Column(msgspec.Struct, frozen=True):
-    """A column, whose values can also be None.
+    """The name and type of a column. All columns are nullable.
 
     Attributes:
-        type: the name of the values' class, such as "int", "float", "Decimal", "bool", "date",
-            "datetime", "str", "bytes" or "list"; "" if it is unknown.
-        arrow: the serialized field of its source, if that is Parquet or Arrow.
-        has_zone: whether its timestamps are known to have a time zone.
-        is_unseen: whether it is text only because the sample for ``"infer"`` had no value of it.
-        saved: the serialized field of the file that it comes from, if a note there gives it another
-            type in frames (``writers/type_metadata.py``).
+        type: the class name of the values, such as "int", "float", "Decimal", "bool", "date",
+            "datetime", "str", "bytes" or "list". Empty if the type is unknown.
+        arrow: the serialized Arrow field of the column's source, if that is Parquet or Arrow.
+        has_zone: whether the column's timestamps are known to have a time zone.
+        is_unseen: whether the type defaulted to str because the sample for ``"infer"`` contained no
+            value in this column.
+        saved: the serialized Arrow field in the source file, if the file's metadata gives the
+            column a different type in data frames (``writers/type_metadata.py``).
     """
 
     name: Any
@@ -35,7 +37,7 @@ class Column(msgspec.Struct, frozen=True):
     saved: bytes = b""
 
     def __repr__(self) -> str:
-        """Keys of the cache contain this text, so a new field may appear only if it is set."""
+        """Return the repr that enters cache keys. A new field must appear only when it is set."""
         saved = f", saved={self.saved!r}" if self.saved else ""
         return (
             f"Column(name={self.name!r}, type={self.type!r}, arrow={self.arrow!r}, "
@@ -47,11 +49,11 @@ class Column(msgspec.Struct, frozen=True):
         return bool(self.type or self.arrow)
 
     def arrow_field(self) -> Any:
-        """Return the ``pyarrow.Field`` of its source, with its present name; None without one."""
+        """Return the source's ``pyarrow.Field`` under the column's current name, or None."""
         return self._read_field(self.arrow)
 
     def saved_field(self) -> Any:
-        """Return the ``pyarrow.Field`` for ``saved``, as :meth:`arrow_field` does."""
+        """Return ``saved`` as a ``pyarrow.Field`` under the column's current name, or None."""
         return self._read_field(self.saved)
 
     def _read_field(self, serialized: bytes) -> Any:
@@ -64,7 +66,7 @@ class Column(msgspec.Struct, frozen=True):
 
 
 class Schema(msgspec.Struct, frozen=True):
-    """The columns of rows, in order. It is false if they are unknown."""
+    """The ordered columns of a pipeline's rows. A schema is falsy if the columns are unknown."""
 
     columns: tuple[Column, ...] = ()
 

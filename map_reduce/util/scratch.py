@@ -1,20 +1,21 @@
-"""Temporary folders, which are deleted even if their process is killed.
+"""Temporary folders that are cleaned up even if their process is killed.
 
-A node's temporary folder is deleted with it (:class:`ScratchFolder`). While the node lives, it
-holds a lock on a file in the folder. If a folder's lock is free, its process was killed before it
-could clean up; the next process that makes a folder deletes it.
+A node's temporary folder (:class:`ScratchFolder`) is deleted when the node closes. While the node
+runs, it holds a lock on a file in that folder. An unlocked file means that the owner was killed
+before it could clean up, and the next process that creates such a folder deletes the abandoned one.
 
-On a shared disk, a lock may hold only within one machine. So the file is named after the machine,
-and a machine tests only its own locks. On a local disk it also tests those from before its last
-reboot, also if containers had other host names then, and those of releases that named no machine.
-On a disk without locks, the folder has no such file, and only its owner deletes it.
+On a shared disk, a lock might be visible only on the machine that holds it. The lock file is
+therefore named after the machine, and each machine tests only its own locks. On a local disk, a
+machine also tests locks from before its last reboot, even if its containers had different host
+names then, and locks from releases that did not record the machine. On a disk that does not support
+locks, the folder has no lock file, and only its owner deletes it.
 
-An idle node does not touch its folder, so the system's cleaner finds it old. systemd-tmpfiles skips
-a locked folder, so the folder itself is locked too. Other cleaners ignore locks, so a node restores
-its folder before it accepts work.
+An idle node does not touch its folder, so the system's temp file cleaner can consider it stale.
+systemd-tmpfiles skips locked folders, so the folder itself is locked too. Other cleaners ignore
+locks, so a node restores its folder before it accepts work.
 
-tempfile and shutil are imported only if they are needed, because that takes longer than what a
-small job does with files.
+tempfile and shutil are imported lazily, because importing them takes longer than all of a small
+job's file operations.
 """
 
 from __future__ import annotations
@@ -47,10 +48,10 @@ from map_reduce.util.fs import LOCK_NAME
 PREFIX = "map-reduce-"
 
 FREE_DISK_SHARE = 0.1
-"""How much of the free space the downloads of a job can take."""
+"""Maximum fraction of the free disk space that a job's downloads can use."""
 
 RESERVED_BYTES = 2 << 30
-"""This does not count as free, because many workers can begin a download at the same time."""
+"""Disk space that is not counted as free, because many workers can start downloads concurrently."""
 
 
 def temporary_folder() -> str:
@@ -64,7 +65,7 @@ def temporary_folder() -> str:
 
 
 def copy_file(file: Path, to: Path) -> None:
-    """Copy the file's contents."""
+    """Copy a file's contents to the path ``to``."""
     import shutil
 
     shutil.copyfile(file, to)
@@ -72,8 +73,10 @@ def copy_file(file: Path, to: Path) -> None:
 
 @contextlib.contextmanager
 def temporary_path() -> Iterator[str]:
-    """Yield the path of a new, private file, which is not open. It is deleted at the end, but stays
-    readable for an ``OpenFile``."""
+    """Create a private temporary file, and yield its path without keeping it open.
+
+    The file is deleted when the block exits, but an existing ``OpenFile`` can still read it.
+    """
     path = os.path.join(temporary_folder(), PREFIX + os.urandom(8).hex())
     os.close(open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
     try:
@@ -83,7 +86,8 @@ def temporary_path() -> Iterator[str]:
 
 
 def make_room(folder: Path, size_bytes: int) -> bool:
-    """Delete the oldest downloads in a folder that is full. Returns whether a new one fits."""
+    """Evict a folder's oldest downloads to free ``size_bytes``, and return whether that much
+    fits."""
     room_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
     kept_bytes = 0
     for path in sorted(folder.iterdir(), key=os.path.getmtime, reverse=True):
@@ -94,7 +98,7 @@ def make_room(folder: Path, size_bytes: int) -> bool:
 
 
 class ScratchFolder:
-    """A new temporary folder, deleted by :meth:`close`. Safe to use from many threads.
+    """A temporary folder that is deleted by :meth:`close`. This class is thread-safe.
 
     Attributes:
         on_restore: called after :meth:`restore` has recreated folders, to set their permissions.
@@ -104,17 +108,21 @@ class ScratchFolder:
         remove_abandoned()
         self.on_restore: Callable[[], None] = lambda: None
         self._owner_pid = os.getpid()
-        self._mutex = threading.RLock()  # a finalizer or a signal handler can re-enter
+        # The lock is reentrant because a finalizer or a signal handler can call back into this
+        # object.
+        self._mutex = threading.RLock()
         self._is_closed = False
         self._subfolders: frozenset[Path] = frozenset()
         self._locks = contextlib.ExitStack()
         self.path = Path(_scratch_parent(), PREFIX + os.urandom(8).hex())
         self.path.mkdir(mode=0o700)
-        self._uid = self.path.stat().st_uid  # a network file system can map it to another user
+        # Read the owner back, because a network file system can map our user id to a different one.
+        self._uid = self.path.stat().st_uid
         self._acquire_locks()
 
     def __reduce__(self) -> NoReturn:
-        # This also keeps a closed server in a module's global from being copied to the workers.
+        # This error also prevents a closed server in a module global from being copied to the
+        # workers.
         raise TypeError("cannot pickle the temporary folder of a node")
 
     def _acquire_locks(self) -> None:
@@ -124,14 +132,16 @@ class ScratchFolder:
         self._lock_path = unlocked
         try:
             lock_file(file.fileno())
-        except OSError:  # this disk has no locks
+        except OSError:
+            # This file system does not support locks.
             return
-        # Under its final name, others would have found the file unlocked, and deleted the folder.
+        # Rename the file only once it is locked. Otherwise another process could find it unlocked
+        # and delete the folder.
         self._lock_path = self.path / _name_own_lock(self.path)
         replace_file(unlocked, self._lock_path)
 
     def folder(self, name: str) -> Path:
-        """Return a subfolder; it is made if missing."""
+        """Return the path of a subfolder, creating the subfolder if necessary."""
         path = self.path / name
         with self._mutex:
             path.mkdir(exist_ok=True)
@@ -148,15 +158,17 @@ class ScratchFolder:
             if self._is_closed or self._is_intact():
                 return
             self.path.mkdir(mode=0o700, exist_ok=True)
-            # Other users know the name by now, and can create files in the parent folder.
+            # Another user could have recreated the folder, because its name is visible by now and
+            # its parent is shared.
             if self.path.is_symlink() or self.path.stat().st_uid != self._uid:
                 raise PermissionError(errno.EACCES, "it was deleted and replaced", str(self.path))
-            # The folder can also have been recreated as the parent of another, with a public mode.
+            # The folder might also have been recreated as a parent directory, with a permissive
+            # mode.
             self.path.chmod(0o700)
             for path in self._subfolders:
                 path.mkdir(exist_ok=True)
             self.on_restore()
-            # Delete the old lock file first: unlocked, it would mark the folder as abandoned.
+            # Delete the old lock file before unlocking it, or the folder would appear abandoned.
             discard_file(self._lock_path)
             self._locks.close()
             self._acquire_locks()
@@ -170,7 +182,8 @@ class ScratchFolder:
 
     def close(self) -> None:
         if os.getpid() != self._owner_pid:
-            return  # the folder belongs to the parent process
+            # This is a forked child, and the folder belongs to its parent.
+            return
         with self._mutex:
             self._is_closed = True
             self._locks.close()
@@ -181,20 +194,24 @@ class ScratchFolder:
 
 
 def _scratch_parent() -> str:
-    """Return where scratch folders are made. Those of long-lived scripts hold persisted data."""
+    """Return the parent of all scratch folders, which can hold a script's persisted data for
+    long."""
     return lasting_temporary_folder(temporary_folder())
 
 
 def _remove_or_abandon(folder: Path) -> None:
-    """Delete a folder. If a program holds one of its files, leave it to a later process."""
+    """Delete a folder. If a file in it is still in use, mark it for a later process to delete."""
     remove_tree(folder)
-    with contextlib.suppress(OSError):  # usually it is gone
+    # Usually the folder no longer exists, so creating the lock file fails.
+    with contextlib.suppress(OSError):
         (folder / _name_own_lock(folder)).touch()
 
 
 def _name_own_lock(folder: str | Path) -> str:
-    """Return the name of this machine's lock file: HOST.IDENTITY.owner.lock. HOST is empty on a
-    disk that is known to be local."""
+    """Return the name of this machine's lock file, in the form HOST.IDENTITY.owner.lock.
+
+    HOST is empty if the disk is known to be local.
+    """
     is_local = machine.is_known_to_be_local(os.stat(folder).st_dev)
     names = "" if is_local else host_name(), machine.identity()
     host, identity = ("".join(filter(str.isalnum, name)) for name in names)
@@ -202,7 +219,7 @@ def _name_own_lock(folder: str | Path) -> str:
 
 
 def _find_reliable_lock(folder: str) -> str | None:
-    """Return the folder's lock file, if this machine can tell whether its owner holds the lock."""
+    """Return a folder's lock file, or None if this machine cannot reliably test the lock."""
     own_host, own_identity, _ = _name_own_lock(folder).split(".", 2)
     for name in os.listdir(folder):
         if name.endswith(LOCK_NAME):
@@ -215,14 +232,16 @@ def _find_reliable_lock(folder: str) -> str | None:
 
 
 def remove_abandoned() -> None:
-    """Delete this user's temporary folders whose owner is gone."""
+    """Delete the current user's scratch folders whose owning process has exited."""
     try:
         with os.scandir(_scratch_parent()) as entries:
             folders = [entry for entry in entries if entry.name.startswith(PREFIX)]
-    except PermissionError:  # one can make files there, but not list them
+    except PermissionError:
+        # The temporary directory is writable, but cannot be listed.
         return
     for folder in folders:
-        # Other processes can delete files meanwhile, and some belong to other users.
+        # Ignore errors: other processes can delete files concurrently, and some belong to other
+        # users.
         with contextlib.suppress(OSError):
             if folder.is_symlink() or folder.stat().st_uid != user_id():
                 continue

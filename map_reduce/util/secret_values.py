@@ -1,17 +1,17 @@
-"""Keeps the values of secret environment variables out of what is stored.
+"""Keeps the values of secret environment variables out of stored data.
 
-A value is found by its bytes, so it does not matter which object holds it, or which string it is a
-part of. There are three ways to take it out:
+A value is found by searching for its bytes, so it does not matter which object or larger string
+contains it. There are three ways to remove a value:
 
-- :func:`hide`, for text that people read: ``…`` takes its place.
-- :func:`mask`, for pickles and messages: it is overwritten, so they stay valid.
-- :func:`conceal`, for data that a later run needs as it was. :func:`reveal` takes the values from
-  the environment again::
+- :func:`hide` replaces it with ``…``, in text that is shown to users.
+- :func:`mask` overwrites it without changing the length, so pickles and messages stay valid.
+- :func:`conceal` removes it reversibly, from data that a later run needs intact. :func:`reveal`
+  restores the value from the environment. The format is::
 
-      MARK │ length of the gaps │ gaps: the variable and the places of each │ the masked data
+      MARK │ length of the gaps │ gaps: each variable and its offsets │ the masked data
 
-Data without a secret is not changed. Concealed data is neither a pickle nor a message, so a reader
-that does not reveal it fails, and never takes the mask for the value.
+Data that contains no secret is left unchanged. Concealed data is neither a valid pickle nor a valid
+message, so a reader that forgets to reveal it fails instead of mistaking the mask for the value.
 """
 
 from __future__ import annotations
@@ -30,10 +30,13 @@ from map_reduce.system.files import delete_file
 from map_reduce.util.environment import SECRET_LENGTH_MIN, Secrets, known_secrets
 
 MARK = b"\xc1concealed\n"
-"""A plain word, so that no secret is a part of it: :func:`mask` would overwrite that."""
+"""The prefix that identifies concealed data.
+
+It is a plain word, so that it cannot contain a secret that :func:`mask` would overwrite.
+"""
 
 BLANK = b" "
-"""What :func:`conceal` leaves. ``redaction.py`` would take other characters for a secret."""
+"""The filler that :func:`conceal` writes. ``redaction.py`` would treat any other as a secret."""
 
 CHUNK_BYTES = 1 << 20
 
@@ -43,7 +46,8 @@ _ELLIPSIS = re.compile(r"""(['"]?…|\.\.\.)""")
 
 
 class _Gap(NamedTuple):
-    """The places of one form of a variable's value. The order of these fields is a format."""
+    """The offsets at which one encoding of a secret was removed. The field order is a stored
+    format."""
 
     name: str
     form: int
@@ -53,7 +57,7 @@ class _Gap(NamedTuple):
 
 
 def hide(text: str, secrets: Secrets) -> str:
-    """Return a text without the values, and without the ends of values that were shortened."""
+    """Replace secrets in a string with ``…``, and remove their fragments next to an ellipsis."""
     for _, _, form in _list_forms(secrets):
         value = form.decode("utf-8", "surrogatepass")
         text = text.replace(value, "…")
@@ -67,25 +71,25 @@ def hide(text: str, secrets: Secrets) -> str:
 
 
 def _cut_overlap(text: str, value: str) -> str:
-    """Return a text without its beginning, if that is a long end of the value."""
+    """Remove the start of ``text`` if it is a sufficiently long suffix of the secret ``value``."""
     starts = range(len(value) - SECRET_LENGTH_MIN + 1)
     return next((text[len(value) - at :] for at in starts if text.startswith(value[at:])), text)
 
 
 def mask(data: bytes, filler: bytes = b"*") -> bytes:
-    """Return data in which the known secrets are overwritten."""
+    """Return ``data`` with every known secret overwritten by filler bytes."""
     for _, _, form in _list_forms(known_secrets()):
         data = data.replace(form, filler * len(form))
     return data
 
 
 def find_secrets(data: bytes, secrets: Secrets) -> Secrets:
-    """Return those of the secrets that are in the data."""
+    """Return the secrets that occur in ``data``, in any supported encoding."""
     return tuple(one for one in secrets if any(form in data for *_, form in _list_forms((one,))))
 
 
 def conceal(data: bytes, secrets: Secrets) -> bytes:
-    """Return the data without the values, for :func:`reveal`."""
+    """Remove secrets from ``data`` in such a way that :func:`reveal` can restore them."""
     gaps = []
     for name, number, form in _list_forms(secrets):
         if form in data:
@@ -99,7 +103,10 @@ def conceal(data: bytes, secrets: Secrets) -> bytes:
 
 
 def conceal_file(path: Path, secrets: Secrets) -> None:
-    """Conceal the values in a file. Other links to it keep their bytes. Raises OSError."""
+    """Apply :func:`conceal` to a file's contents, raising OSError on failure.
+
+    The file is replaced, so other hard links to it keep the original contents.
+    """
     if not secrets:
         return
     overlap = len(_list_forms(secrets)[0][2])
@@ -112,20 +119,23 @@ def conceal_file(path: Path, secrets: Secrets) -> None:
         else:
             return
     data = path.read_bytes()
-    delete_file(path)  # Windows deletes no open file
+    # The file must be closed by now, because Windows cannot delete an open file.
+    delete_file(path)
     path.write_bytes(conceal(data, secrets))
 
 
 def reveal(data: bytes, *, accepts_others: bool = False) -> bytes:
-    """Return data as it was before :func:`conceal`. Other data is returned as it is.
+    """Restore the secrets that :func:`conceal` removed. Return unconcealed data unchanged.
 
     Args:
-        accepts_others: whether a variable can have another value now, of the same length.
+        accepts_others: accept a variable whose value has changed, provided that its length has not.
 
     Raises:
-        ConfigError: a variable is not set here, or has another value.
+        ConfigError: a variable is not set in this process, or has a different value.
     """
-    while data.startswith(MARK):  # a master and a history can each conceal what they know
+    # Data can be concealed more than once, because the master and the history each remove the
+    # secrets that they know.
+    while data.startswith(MARK):
         start = len(MARK) + _LENGTH_BYTES
         end = start + int.from_bytes(data[len(MARK) : start], "big")
         whole = bytearray(memoryview(data)[end:])
@@ -151,14 +161,15 @@ def _fill(gap: _Gap, accepts_others: bool) -> bytes:
 
 
 def _digest(form: bytes) -> bytes:
-    from hashlib import blake2b  # late: little data has a secret
+    # Imported lazily, because data rarely contains a secret.
+    from hashlib import blake2b
 
     return blake2b(form, digest_size=8).digest()
 
 
 @functools.lru_cache(maxsize=256)
 def _list_forms(secrets: Secrets) -> list[tuple[str, int, bytes]]:
-    """Return each different form with its variable and its number, the longest first."""
+    """Return (variable name, encoding index, bytes) for each encoded secret, longest first."""
     found: dict[bytes, tuple[str, int, bytes]] = {}
     for name, value in secrets:
         for number, form in enumerate(_forms(value)):
@@ -167,13 +178,15 @@ def _list_forms(secrets: Secrets) -> list[tuple[str, int, bytes]]:
 
 
 def _forms(value: bytes) -> list[bytes]:
-    """Return a value as it is, as in addresses, as in a repr, and as in a header with base64.
+    """Return the encodings in which a secret can appear: raw, URL-quoted, as a repr, and in Base64.
 
-    Their order is a format.
+    Stored data refers to the encodings by index, so their order must not change.
     """
     texts = quote(value, safe=""), quote(value), quote_plus(value), repr(value)[2:-1]
     forms = [value, *(text.encode() for text in texts)]
-    for before in range(3):  # only the characters that do not depend on the value's neighbours
+    # Base64 has three possible alignments. For each, keep only the characters that do not depend on
+    # the surrounding bytes.
+    for before in range(3):
         encoded = binascii.b2a_base64(bytes(before) + value)
         forms.append(encoded[-(-before * 4 // 3) : (before + len(value)) * 4 // 3])
     return forms

@@ -1,4 +1,4 @@
-"""Estimates the memory of a series of objects from samples, without pickling them."""
+"""Estimates the memory size of a series of objects by sampling, without pickling them."""
 
 from __future__ import annotations
 
@@ -8,30 +8,31 @@ from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, Modul
 from typing import Any
 
 STRIDE_MAX = 127
-"""It is a prime, so that the samples follow no usual period of an input."""
+"""Maximum interval between samples. It is prime, to avoid aliasing with periodic inputs."""
 
 LARGE_BYTES = 16 << 10
-"""After an object of this size, the very next one is measured too."""
+"""Size above which an object counts as large, so that the very next object is sampled too."""
 
 PARTS_MAX, PARTS_OF_ONE_MAX = 32, 12
-"""How many parts of an object are measured in all, and how many of a single container."""
+"""Maximum number of referenced objects to measure per sample, and per single container."""
 
 TINY_BYTES = 100
-"""A series of numbers or texts up to this size is not worth counting."""
+"""Size up to which numbers and strings are too small to be worth counting."""
 
 _SCALARS = frozenset((int, float, str, bytes, bool, type(None)))
 _DEFINITIONS = (type, ModuleType, FunctionType, BuiltinFunctionType)
 
 
 class SizeMeter:
-    """Adds up the sizes of objects that all stay alive, such as the items of a batch.
+    """Estimates the total size of objects that stay alive together, such as the items of a batch.
 
-    What several objects share counts once, as in their pickle. The first object does not count,
-    because it is not known yet how much of it the others share.
+    Data shared between objects is counted once, as it would be in their pickle. The first object is
+    not counted, because it is not yet known how much of it the later objects share.
 
     Attributes:
-        size_bytes: the estimate so far.
-        stride: how many objects the next sample stands for. It is the last of them.
+        size_bytes: the current estimate.
+        stride: the number of objects that the next sample represents. The sample is the last of
+            them.
     """
 
     def __init__(self, stride_max: int = STRIDE_MAX) -> None:
@@ -41,7 +42,7 @@ class SizeMeter:
         self._seen: set[int] = set()
 
     def add(self, sample: Any) -> None:
-        """Count ``stride`` objects of this size, and choose the next stride."""
+        """Add ``stride`` times the sample's size to the estimate, and choose the next stride."""
         is_tiny = type(sample) in _SCALARS and sample.__sizeof__() <= TINY_BYTES
         if is_tiny and self.stride == self._stride_max:
             return
@@ -54,7 +55,8 @@ class SizeMeter:
         parts = [(sample, 1.0)]
         seen = self._seen
         total = 0.0
-        for part, weight in parts:  # the list grows meanwhile
+        # This is a breadth-first traversal: the loop appends to the list that it iterates over.
+        for part, weight in parts:
             if id(part) in seen:
                 continue
             seen.add(id(part))
@@ -69,11 +71,17 @@ class SizeMeter:
 
 
 def _count_own_bytes(value: Any) -> int:
-    """Ask only compiled code, since a ``__sizeof__`` in Python, as that of pandas, can be slow."""
+    """Return an object's shallow size in bytes, or 0 if it cannot be determined cheaply.
+
+    Only C implementations are called, because a ``__sizeof__`` written in Python, as in pandas, can
+    be slow.
+    """
     kind = type(value)
     try:
-        if isinstance(getattr(kind, "nbytes", None), GetSetDescriptorType):  # such as an array
+        # Arrays and similar types report the size of their buffer in an nbytes attribute.
+        if isinstance(getattr(kind, "nbytes", None), GetSetDescriptorType):
             return int(value.nbytes)
         return 0 if isinstance(kind.__sizeof__, FunctionType) else sys.getsizeof(value, 0)
-    except Exception:  # noqa: BLE001  an object that cannot tell its size can still be sent
+    except Exception:  # noqa: BLE001
+        # An object that fails to report its size can still be sent.
         return 0

@@ -1,4 +1,4 @@
-"""Calls the user's ssh, and reads its messages."""
+"""Builds command lines for the user's ssh client, and interprets its error messages."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import re
 from collections.abc import Iterable, Sequence
 
 OPTIONS = (
-    "BatchMode=yes",  # the questions of several hosts would mix on the terminal
+    # Never prompt, because prompts from several hosts would be interleaved on the terminal.
+    "BatchMode=yes",
     *("ClearAllForwardings=yes", "RemoteCommand=none"),
-    "LogLevel=INFO",  # at which failed logins and connections are logged
-    "ControlPersist=no",  # which would also hide the messages of a jump host
+    # INFO is the level at which ssh logs failed logins and connections.
+    "LogLevel=INFO",
+    # Among other effects, a persistent control master would hide a jump host's messages.
+    "ControlPersist=no",
 )
 
 REFUSALS = {
@@ -21,31 +24,33 @@ REFUSALS = {
     "Permission denied (": "if it asks for a password or a second factor, set ControlMaster and "
     "ControlPath in ~/.ssh/config, and log in once with ssh {name}",
 }
-"""What to do if a server answers but there is no login, by the words in the message of ssh."""
+"""Hints for failed logins, keyed by a substring of ssh's error message."""
 
 RAISE_TIMEOUT = "if the login is slow, raise ConnectTimeout in ~/.ssh/config"
 
 FORBIDDEN = "administratively prohibited"
-"""The reason that a server gives if it does not permit a forwarding."""
+"""The reason that an ssh server reports if it does not permit port forwarding."""
 
 NOT_OPENED = "Session open refused by peer"
-"""All that a master tells if its server has not made a connection."""
+"""The only message that an ssh control master prints if its server fails to open a connection."""
 
 _CONSEQUENCE = re.compile(
     "closed by UNKNOWN|to UNKNOWN port|kex_exchange_identification|stdio forwarding failed"
 )
-"""With a jump host, such lines follow the one that tells the cause."""
+"""A pattern for the follow-on errors that ssh prints after the real cause when using a jump host.
+"""
 
 _TIMEOUT = re.compile("timed out during banner exchange|connect to host .* timed out")
 
 
 def name_ssh(program: Sequence[str], config: str) -> list[str]:
-    """Return the words that run the user's ssh. ``config``: a file, or "" for the usual ones."""
+    """Return the base ssh command. ``config`` is a configuration file, or "" for the default
+    files."""
     return [*program, *(("-F", config) if config else ())]
 
 
 def begin_ssh_command(program: Sequence[str], config: str, options: Iterable[str]) -> list[str]:
-    """Return the words before the host's name."""
+    """Return the ssh command and its options, up to but not including the host name."""
     return [
         *name_ssh(program, config),
         *(word for option in (*OPTIONS, *options) for word in ("-o", option)),
@@ -53,7 +58,7 @@ def begin_ssh_command(program: Sequence[str], config: str, options: Iterable[str
 
 
 def find_cause(output: str, status: int | None) -> str:
-    """Return the line that says why ssh has ended."""
+    """Return the line of ssh's output that explains why it exited, or a fallback description."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     causes = [line for line in lines if not _CONSEQUENCE.search(line)]
     if causes and f"Stdio forwarding request failed: {NOT_OPENED}" in causes[-1]:
@@ -64,12 +69,13 @@ def find_cause(output: str, status: int | None) -> str:
 
 
 def explain_timeout(output: str, limit_s: int) -> str:
-    """Return a cause that names ``ConnectTimeout`` if ssh has reached it; else ""."""
+    """Return an explanation if ssh exceeded its ``ConnectTimeout``, or an empty string
+    otherwise."""
     return f"no answer within the ConnectTimeout of {limit_s} s" if _TIMEOUT.search(output) else ""
 
 
 def explain_refusal(name: str, output: str, cause: str) -> str:
-    """Return what to do if a server has answered, but there is no login; else ""."""
+    """Return a hint if a reachable server rejected the login, or an empty string otherwise."""
     for words, cure in REFUSALS.items():
         if words in output:
             return f"ssh cannot log in ({cause}); {cure.format(name=name)}"
@@ -82,5 +88,6 @@ def explain_refusal(name: str, output: str, cause: str) -> str:
 
 
 def make_printable(text: str) -> str:
-    """The text of a host must not control the terminal."""
+    """Replace unprintable characters, so that a remote host's output cannot control the
+    terminal."""
     return "".join(sign if sign.isprintable() else "?" for sign in text)

@@ -1,4 +1,4 @@
-"""Asks the user's ssh which settings it has for a host."""
+"""Queries the user's ssh client for the settings that apply to a host."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ JUMPS_MAX = 4
 
 
 class HostConfig:
-    """The settings for one host. If the program does not know ``ssh -G``, there are none.
+    """The effective ssh settings for one host. They are empty if ``ssh -G`` is not supported.
 
     Args:
-        config: a file, or "" for the usual ones.
+        config: an ssh configuration file, or "" for the default files.
     """
 
     def __init__(self, program: Sequence[str], config: str, name: str) -> None:
@@ -28,7 +28,7 @@ class HostConfig:
         self._settings = dict(line.partition(" ")[::2] for line in os.fsdecode(output).splitlines())
 
     def _ask(self, *arguments: str) -> bytes | None:
-        """Return the output of ssh; None if it fails."""
+        """Run ssh for this host with extra arguments, and return its output, or None on failure."""
         try:
             return subprocess.run(
                 [*self._ssh, *arguments, "--", self.name],
@@ -42,19 +42,20 @@ class HostConfig:
             return None
 
     def connect_timeout_s(self, default_s: int) -> int:
-        """Return the user's ``ConnectTimeout``, if there is one."""
+        """Return the user's ``ConnectTimeout``, or ``default_s`` if it is not set."""
         text = self._settings.get("connecttimeout", "")
         return (int(text) if text.isdecimal() else 0) or default_s
 
     def find_master(self) -> str:
-        """Return the socket of the user's master, if it runs and asks no questions; else ""."""
+        """Return the socket of the user's ControlMaster, or "" unless it runs and never prompts."""
         if self._settings.get("controlmaster", "").endswith("ask"):
             return ""
         path = self._settings.get("controlpath", "")
         return path if os.path.exists(path) and self._ask("-O", "check") is not None else ""
 
     def advise_on_masters(self) -> str:
-        """Return a clause on the masters that can keep a login from being answered, or ""."""
+        """Return a hint about stale ControlMasters that could make a login hang, or "" if none
+        run."""
         commands = [
             shlex.join([*host._ssh, "-O", "exit", host.name])
             for host in (self, *itertools.islice(self._list_jumps(), JUMPS_MAX))
@@ -68,7 +69,10 @@ class HostConfig:
         )
 
     def _list_jumps(self) -> Iterator[HostConfig]:
-        """Of the arguments of ssh, only the file of settings also holds for jump hosts."""
+        """Yield the settings of this host's jump hosts, recursively.
+
+        The configuration file (``-F``) is the only ssh argument that also applies to jump hosts.
+        """
         files = [word for flag, word in itertools.pairwise(self._ssh) if flag == "-F"]
         for jump in filter(None, self._settings.get("proxyjump", "").split(",")):
             name = f"ssh://{jump}" if ":" in jump else jump

@@ -1,6 +1,7 @@
-"""The places in the user's state and cache folders where this library keeps files.
+"""The locations of this library's files in the user's state and cache folders.
 
-A script imports this before it starts its workers, so this imports little.
+A script imports this module before starting its workers, so it must keep its own imports to a
+minimum.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ if TYPE_CHECKING:
 ADDRESS_VARIABLE = "MAP_REDUCE_ADDRESS"
 
 EMBEDDED = "embedded"
-"""Used instead of an address: a node in this process, even if a cluster is known."""
+"""A special address that selects a node in this process, even if a cluster is configured."""
 
 INLINE = "inline"
-"""Used instead of an address: the script calls the functions itself, and starts no process."""
+"""A special address with which the script calls the functions itself, and starts no processes."""
 
 FILE_VARIABLE = "MAP_REDUCE_CLUSTER_FILE"
 CERTS_VARIABLE = "MR_CERTS_FOLDER"
@@ -27,8 +28,9 @@ CACHE_VARIABLE = "MR_CACHE_FOLDER"
 
 
 def state_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder ``map-reduce`` in the user's state folder."""
-    from pathlib import Path  # late: see the module's docstring
+    """Return the ``map-reduce`` subfolder of the user's state folder."""
+    # Imported lazily, so that it does not delay the start of the workers.
+    from pathlib import Path
 
     return Path(_state_folder(environ))
 
@@ -39,19 +41,20 @@ def _state_folder(environ: Mapping[str, str]) -> str:
 
 
 def history_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder for the history of jobs that ran inside this user's scripts."""
+    """Return the folder for the history of jobs that ran on this user's embedded nodes."""
     return state_folder(environ) / "history"
 
 
 def scripts_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder in which this user's scripts describe their jobs: see
-    ``server/status_file.py``."""
+    """Return the folder for the status files of this user's scripts (``server/status_file.py``)."""
     return state_folder(environ) / "scripts"
 
 
 def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MR_CACHE_FOLDER``, else the folder ``map-reduce`` in the user's cache folder."""
-    from pathlib import Path  # late: see the module's docstring
+    """Return ``MR_CACHE_FOLDER`` if it is set, or else ``map-reduce`` in the user's cache
+    folder."""
+    # Imported lazily, so that it does not delay the start of the workers.
+    from pathlib import Path
 
     caches = environ.get("XDG_CACHE_HOME") or "~/.cache"
     folder = environ.get(CACHE_VARIABLE) or os.path.join(caches, "map-reduce")
@@ -59,8 +62,10 @@ def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
 
 
 def cluster_file_path(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MAP_REDUCE_CLUSTER_FILE``, else ``map-reduce/cluster.json`` in the state folder."""
-    from pathlib import Path  # late: see the module's docstring
+    """Return ``MAP_REDUCE_CLUSTER_FILE`` if it is set, or else ``cluster.json`` in the state
+    folder."""
+    # Imported lazily, so that it does not delay the start of the workers.
+    from pathlib import Path
 
     return Path(_cluster_file(environ))
 
@@ -70,8 +75,8 @@ def _cluster_file(environ: Mapping[str, str]) -> str:
 
 
 def may_know_a_cluster(environ: Mapping[str, str] = os.environ) -> bool:
-    """Whether a cluster could be known: an environment variable names one, or the cluster file
-    exists."""
+    """Return whether a cluster might be configured, by an environment variable or a cluster
+    file."""
     if environ.get(ADDRESS_VARIABLE):
         return True
     try:
@@ -79,5 +84,6 @@ def may_know_a_cluster(environ: Mapping[str, str] = os.environ) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     except OSError:
-        return True  # the code that reads the file will report the error
+        # The code that reads the file will report this error.
+        return True
     return True

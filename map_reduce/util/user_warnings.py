@@ -1,15 +1,15 @@
-"""The one way to warn of something that concerns the answer of a run.
+"""Delivers warnings about a run's results to the user, from any process.
 
-:func:`warn` can be called anywhere, and the warning always ends up in the script, as a
-:class:`MapReduceWarning` at the user's line, and in the job's record::
+:func:`warn` can be called anywhere. The warning is always stored in the job's record, and issued in
+the script as a :class:`MapReduceWarning` that points to the user's line::
 
-    script, while it submits ──▶ raised at once ──▶ JobSpec.warnings ─┐
-    worker, in an attempt ─────▶ Tally.warnings ──────────────────────┴─▶ the job's tally
-                                                                            │
-                 script, when it gets results: raises those that are new ◀──┘
+    script, while it submits ──▶ issued immediately ──▶ JobSpec.warnings ─┐
+    worker, in an attempt ─────▶ Tally.warnings ──────────────────────────┴─▶ the job's tally
+                                                                                │
+                         script, when it gets results: issues the new ones ◀────┘
 
-A run has one warning for each *subject*. So a thousand tasks that see the same thing in a thousand
-files cause one warning, with the text of the first.
+Warnings are deduplicated by *subject* within a run. If a thousand tasks find the same problem in a
+thousand files, the user sees only the first warning.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from map_reduce.util.environment import PACKAGE_FOLDER
 from map_reduce.util.job_local import SCRIPT_JOB
 
 WARNINGS_MAX = 20
-"""Most warnings that a message or a job's record holds."""
+"""Maximum number of warnings in a message or in a job's record."""
 
 CHARACTERS_MAX = 1000
 
 _PASSING_PACKAGES = ("contextlib", "asyncio", "multiprocessing")
-"""Their frames can lie between the user's line and the library."""
+"""Packages whose stack frames can appear between the user's code and this library."""
 
 Warnings = tuple[tuple[str, str], ...]
-"""The subject and the text of each warning, in the order in which they arose."""
+"""The (subject, text) pairs of warnings, in the order in which they occurred."""
 
 
 class WarningLog:
-    """The warnings of one run, or of one attempt."""
+    """Collects the warnings of one run or attempt, keeping the first for each subject."""
 
     def __init__(self, *, raises: bool, is_shown: bool = True) -> None:
         self.is_shown = is_shown
@@ -53,7 +53,7 @@ class WarningLog:
                 raise_warning(text)
 
     def as_tuple(self) -> Warnings:
-        """Return the warnings, short enough for a message."""
+        """Return the warnings, truncated so that they fit in a message."""
         return join_warnings(
             (shortened(subject, CHARACTERS_MAX), shortened(text, CHARACTERS_MAX))
             for subject, text in self._texts.items()
@@ -63,17 +63,21 @@ class WarningLog:
 _log: ContextVar[WarningLog | None] = ContextVar("the log of warnings", default=None)
 
 _process_logs: list[WarningLog] = []
-"""A worker process has one, for the warnings that belong to no attempt, such as those that arise
-while it loads its job's functions. They hold for all of its attempts, so each reports them."""
+"""In a worker, a single log for warnings that belong to no attempt. Empty in other processes.
+
+Such warnings can occur while the worker loads its job's functions. They apply to all of the
+worker's attempts, so every attempt reports them.
+"""
 
 
 def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
-    """Tell the user what was seen, and what to write.
+    """Warn the user about a problem. The text should say what was found and how to fix it.
 
     Args:
-        subject: the same for all warnings that say the same, such as "stray quotes". The default is
-            the text.
-        of_process: the cause arises once in a worker process, and holds for all its later attempts.
+        subject: the key by which warnings are deduplicated, such as "stray quotes". Defaults to
+            ``text``.
+        of_process: whether the cause occurs once per worker process, and affects all of its later
+            attempts.
 
     Raises:
         MapReduceWarning: in the script, if the user's filter turns warnings into errors.
@@ -88,13 +92,13 @@ def warn(text: str, *, subject: str = "", of_process: bool = False) -> None:
 
 
 def log_warnings_of_process() -> None:
-    """Keep the warnings that arise outside an attempt, because this process is a worker."""
+    """Start collecting the warnings that occur outside any attempt. Only workers call this."""
     _process_logs[:] = [WarningLog(raises=False)]
 
 
 @contextmanager
 def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningLog]:
-    """Collect the warnings of this thread. If ``raises``, each subject is also raised, once."""
+    """Collect the current thread's warnings. With ``raises``, also issue each subject once."""
     log = WarningLog(raises=raises, is_shown=is_shown)
     token = _log.set(log)
     try:
@@ -104,12 +108,12 @@ def logged_warnings(*, raises: bool, is_shown: bool = True) -> Iterator[WarningL
 
 
 def one_run() -> AbstractContextManager[object]:
-    """Let the block be one run of the script, or a part of the run that has begun already."""
+    """Return a context that deduplicates warnings as one run, unless a run is already active."""
     return logged_warnings(raises=True) if _log.get() is None else nullcontext()
 
 
 def context_for_warnings() -> Context:
-    """Return a context that is empty but for the present log and job, for work in other threads."""
+    """Return a context for other threads that contains only the current warning log and job."""
     context = Context()
     context.run(SCRIPT_JOB.set, SCRIPT_JOB.get())
     context.run(_log.set, _log.get())
@@ -117,23 +121,23 @@ def context_for_warnings() -> Context:
 
 
 def no_warnings() -> AbstractContextManager[WarningLog]:
-    """Leave out the warnings of this thread, for work that is repeated later."""
+    """Suppress the current thread's warnings, for work that will be repeated later."""
     return logged_warnings(raises=False, is_shown=False)
 
 
 def are_warnings_shown() -> bool:
-    """Whether this thread is outside :func:`no_warnings`, so that a costly check is of use."""
+    """Return False inside :func:`no_warnings`, so that callers can skip expensive checks."""
     log = _log.get()
     return log is None or log.is_shown
 
 
 def warnings_so_far() -> Warnings:
-    """Return what the innermost :func:`logged_warnings` and the process have collected."""
+    """Return the warnings collected by the process and by the innermost :func:`logged_warnings`."""
     return join_warnings(*(log.as_tuple() for log in (*_process_logs, _log.get()) if log))
 
 
 def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
-    """Return the first warning of each subject."""
+    """Merge groups of warnings, keeping the first for each subject, up to ``WARNINGS_MAX``."""
     texts: dict[str, str] = {}
     for group in groups:
         for subject, text in group:
@@ -142,18 +146,19 @@ def join_warnings(*groups: Iterable[tuple[str, str]]) -> Warnings:
 
 
 def raise_warning(text: str) -> None:
-    """Warn at the line of the user's code that called the library."""
+    """Issue a warning that points to the line of user code that called the library."""
     warnings.warn(text, MapReduceWarning, stacklevel=_find_user_frame()[0])
 
 
 def prepare_warning() -> Callable[..., None]:
-    """Return a :func:`warn` with which any thread can warn at the user's current line."""
+    """Capture the user's current line, and return a function that warns there from any thread."""
     frame = _find_user_frame()[1]
     module = frame.f_globals.get("__name__", "<string>")
     place = frame.f_code.co_filename, frame.f_lineno, module
 
     def warn_there(text: str, **_: object) -> None:
-        # With the module's own registry, a loop warns once, and each run of a cell warns again.
+        # Use the module's own registry, so that a loop warns only once but every run of a notebook
+        # cell warns again.
         registry = vars(sys.modules.get(module, sys)).setdefault("__warningregistry__", {})
         warnings.warn_explicit(text, MapReduceWarning, *place, registry)
 
@@ -161,7 +166,7 @@ def prepare_warning() -> Callable[..., None]:
 
 
 def _find_user_frame() -> tuple[int, FrameType]:
-    """Return the frame that called the library, and its ``stacklevel`` as seen from the caller."""
+    """Return the ``stacklevel`` (relative to the caller) and frame of the calling user code."""
     depth = 1
     frame = sys._getframe(1)
     while frame.f_back is not None and (

@@ -1,8 +1,8 @@
-"""A small web server on which slow clients cannot block others.
+"""A small HTTP server on which slow clients cannot block other clients.
 
-It handles a limited number of requests at a time. When all places are taken, the oldest request is
-ended to make room, so a slow client costs the others nothing. Each request has a time limit, even
-if bytes still arrive.
+The number of concurrent requests is limited. When the limit is reached, the oldest request is
+aborted to admit the new one. Each request also has a deadline, which applies even while data is
+still being received.
 """
 
 from __future__ import annotations
@@ -21,28 +21,32 @@ from map_reduce.errors import ConfigError
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.1
-"""Pause between two checks for requests that take too long, and for the end of the server."""
+"""Interval between checks for expired requests and for server shutdown."""
 
 EVICTION_S_MAX = 0.5
-"""A request that was ended frees its place within this time, if it only waited for its client."""
+"""Maximum time to wait for an aborted request to release its slot.
+
+This is long enough for any request that was only waiting for its client.
+"""
 
 
 class WebServer(ThreadingHTTPServer):
-    """Answers requests in background threads until it is closed.
+    """An HTTP server that handles requests in background threads until it is closed.
 
     Args:
-        name: name of the service, for messages.
-        port: 0 takes a free one.
-        handler: makes the object that answers a request.
-        requests_max: the most requests at a time.
-        request_s_max: time limit from the first byte of a request to the last one of its answer.
+        name: the name of the service, for messages.
+        port: the port to listen on, or 0 to choose a free port.
+        handler: creates the handler object for each request.
+        requests_max: the maximum number of concurrent requests.
+        request_s_max: the time limit from a request's first byte to its response's last byte.
 
     Raises:
-        ConfigError: the server cannot listen there.
+        ConfigError: the server cannot listen on the given host and port.
     """
 
     daemon_threads = True
-    block_on_close = False  # closing does not wait for slow clients
+    # Do not wait for slow clients when the server closes.
+    block_on_close = False
 
     def __init__(
         self,
@@ -58,7 +62,8 @@ class WebServer(ThreadingHTTPServer):
         self._free_slots = threading.BoundedSemaphore(requests_max)
         self._request_s_max = request_s_max
         self._lock = threading.Lock()
-        self._started_s: dict[socket, float] = {}  # the oldest first
+        # The start time of each active request, oldest first.
+        self._started_s: dict[socket, float] = {}
         self.address_family = AF_INET6 if ":" in host else AF_INET
         self.request_queue_size = requests_max
         try:
@@ -74,7 +79,7 @@ class WebServer(ThreadingHTTPServer):
         self._thread.start()
 
     def close(self) -> None:
-        """Stop answering requests."""
+        """Stop accepting requests. Responses that are in progress can still complete."""
         self.shutdown()
         self.server_close()
         self._thread.join()
@@ -86,7 +91,7 @@ class WebServer(ThreadingHTTPServer):
             )  # the thread still answers the current request, but no later one
 
     def server_bind(self) -> None:
-        """Bind without looking up this host's name, which can take long."""
+        """Bind the socket without looking up the host's name, which can be slow."""
         TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), self.server_address[1]
 
@@ -115,7 +120,7 @@ class WebServer(ThreadingHTTPServer):
         super().shutdown_request(request)
 
     def service_actions(self) -> None:
-        """End requests that take too long; called every ``POLL_INTERVAL_S``."""
+        """Abort the requests that have timed out. This is called every ``POLL_INTERVAL_S``."""
         now_s = time.monotonic()
         with self._lock:
             late = [
@@ -131,7 +136,7 @@ class WebServer(ThreadingHTTPServer):
 
 
 def _abort(request: socket, how: int = SHUT_RDWR) -> None:
-    """End a request: its thread notices at once, and closes the connection."""
+    """Shut down a request's socket, so that its thread wakes up and closes the connection."""
     try:
         request.shutdown(how)
     except OSError:

@@ -1,13 +1,14 @@
-"""Reads numbers as people write them: ``7,50``, ``1.200,50 €``, ``($1,200.50)``, ``1'200``.
+"""Parses human-formatted numbers, such as ``7,50``, ``1.200,50 €``, ``($1,200.50)`` and ``1'200``.
 
-Most texts show which sign is their decimal mark. Those like ``1.200`` and ``1,200`` do not, so the
-caller says what is known about their column:
+The decimal mark is usually evident from the string. ``1.200`` and ``1,200`` are ambiguous, so the
+caller passes what it knows about the column as ``mark``:
 
-==============  ============================================================================
-``"."``, ``","``  this is the mark, and a text with the other one is an error
-``UNKNOWN``     what Python reads is read as by Python; decimal commas and ``1,200`` are errors
-``EITHER``      each text has to show its mark
-==============  ============================================================================
+``"."`` or ``","``
+    This is the decimal mark, and a string that uses the other mark is an error.
+``UNKNOWN``
+    Anything that Python can parse keeps that meaning. Decimal commas and ``1,200`` are errors.
+``EITHER``
+    Both marks are accepted, but each string must be unambiguous.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ UNKNOWN = ""
 EITHER = "either"
 
 NULL_TEXTS = frozenset(("", "NULL", "null", "\\N", "NA"))
-"""What spreadsheets, databases and R write for a missing value."""
+"""The strings that spreadsheets, databases and R write for a missing value."""
 
 UNKNOWN_VALUE = r"(?i)[-.?*\s]*|\\N|#?n\W?an?\W?|null|none|missing|unknown"
-"""A pattern for what people write in place of a number that they do not have."""
+"""A pattern for common placeholders for a missing number, such as "n/a", "-" and "unknown"."""
 
 MARK_NAMES = {".": "decimal points", ",": "decimal commas"}
 
@@ -36,7 +37,7 @@ _CURRENCY_WORDS = "EUR|USD|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK|k
 
 
 class DecimalMarkError(ValueError):
-    """A text is a number, but its value depends on a decimal mark that is unknown or another."""
+    """Raised for a number whose decimal mark is ambiguous or differs from the expected mark."""
 
 
 @overload
@@ -48,17 +49,20 @@ def parse_number(text: str, mark: str, read: Callable[[str], Number]) -> Number:
 
 
 def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | None = None) -> Any:
-    """Return the number in a text. ``read`` replaces :func:`parse_plain_number`.
+    """Parse a human-formatted number, using ``read`` instead of :func:`parse_plain_number` if
+    given.
 
     Raises:
-        DecimalMarkError: its message continues a sentence about the text.
-        ValueError: there is no number, or it is too large.
+        DecimalMarkError: the decimal mark is ambiguous or wrong. The message is a clause that
+            continues a sentence about the string.
+        ValueError: the string is not a number, or the number is too large.
     """
     if mark in (UNKNOWN, ".") or "." not in text:
         try:
             return (read or parse_plain_number)(text)
         except ValueError:
-            pass  # it can still be written for people
+            # The string might still be a number with separators or a currency, so try that next.
+            pass
     values = read_both_ways(text, read or parse_plain_number)
     if not values:
         raise ValueError("it is not a number")
@@ -79,8 +83,7 @@ def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | No
 
 
 def parse_plain_number(text: str | bytes | bytearray) -> int | float:
-    """Return the number as Python reads it. Raises ValueError if there is none, or it is too
-    large."""
+    """Parse an int or float in Python's syntax. Raise ValueError if it is invalid or too large."""
     try:
         return int(text)
     except ValueError:
@@ -91,9 +94,11 @@ def parse_plain_number(text: str | bytes | bytearray) -> int | float:
 
 
 def read_both_ways(text: str, read: Callable[[str], Any] = parse_plain_number) -> dict[str, Any]:
-    """Return the value of a text for each decimal mark with which it is a number."""
+    """Parse a string with each decimal mark, and return a dict from each valid mark to the
+    value."""
     text = text.strip().replace("\N{MINUS SIGN}", "-")
-    if text.startswith("(") and text.endswith(")"):  # as accountants write a loss
+    # In accounting notation, parentheses mean a negative amount.
+    if text.startswith("(") and text.endswith(")"):
         text = f"-{text[1:-1]}"
     if (parts := _outer_pattern().fullmatch(text)) is None:
         return {}
@@ -108,7 +113,8 @@ def read_both_ways(text: str, read: Callable[[str], Any] = parse_plain_number) -
             rest = match["rest"].replace(",", ".")
             try:
                 values[mark] = read(sign + whole + rest)
-            except ValueError:  # it is too large
+            except ValueError:
+                # The number is too large.
                 return {}
     return values
 
