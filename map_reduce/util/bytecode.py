@@ -181,8 +181,8 @@ def has_calls(code: types.CodeType) -> bool:
 def has_arithmetic(code: types.CodeType) -> bool:
     """Return whether the code applies a binary operator, other than indexing or slicing."""
     names = (operation.name for operation in _list_operations(code))
-    taking = ("BINARY_SUBSCR", "BINARY_SLICE")
-    return any(name.startswith(("BINARY_", "INPLACE_")) and name not in taking for name in names)
+    indexing = ("BINARY_SUBSCR", "BINARY_SLICE")
+    return any(name.startswith(("BINARY_", "INPLACE_")) and name not in indexing for name in names)
 
 
 def can_set_items(code: types.CodeType) -> bool:
@@ -874,12 +874,13 @@ def _follow_to_returns(
     """
     returns = set()
     seen = set()
-    ways = [(start, 0)]  # each with the number of the values above the dict
-    while ways:
-        if (way := ways.pop()) in seen:
+    # Each entry is an operation's index and the number of values above the dict on the stack.
+    pending = [(start, 0)]
+    while pending:
+        if (state := pending.pop()) in seen:
             continue
-        seen.add(way)
-        at, above = way
+        seen.add(state)
+        at, above = state
         name, value, operands, is_jump_target, moves = operations[at]
         unites = (name, value) == ("DICT_UPDATE", 1) or (name == "BINARY_OR" and at in dict_ends)
         if above:
@@ -889,7 +890,7 @@ def _follow_to_returns(
         if name == _RETURN and is_safe and not above:
             returns.add(at)
         elif is_safe and moves and all(far > 0 for far, _ in moves) and not name.startswith(_EXITS):
-            ways += ((at + far, above + growth) for far, growth in moves)
+            pending += ((at + far, above + growth) for far, growth in moves)
         else:
             return set()
     return returns

@@ -37,7 +37,8 @@ def descending(value: Any) -> tuple[str, Any]:
         return VALUE, -value
     if kind is not str:
         if is_missing(value):
-            return NONE if value is None else NA, None
+            marker = NONE if value is None else NA
+            return marker, None
         if is_nan(value):
             return NAN, None
     return VALUE, mirror(value, Mirrored)

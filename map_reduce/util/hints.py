@@ -120,11 +120,11 @@ def set_variable(*names: str) -> str:
     """Return a hint for setting environment variables for this process."""
     origin = own_origin()
     flags = " ".join(f"--env {name}" for name in names)
-    advice = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
+    hint = _SET_VARIABLE[origin].format(" and ".join(names), flags=flags)
     if origin not in ("up", "embedded", "slurm") and any(map(looks_secret, names)):
         which = "its name" if len(names) == 1 else "their names"
-        advice += f", and add {which} to MR_WORKER_VARIABLES there, which lets secrets through"
-    return advice
+        hint += f", and add {which} to MR_WORKER_VARIABLES there, which lets secrets through"
+    return hint
 
 
 def raise_memory() -> str:

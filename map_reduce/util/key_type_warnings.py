@@ -217,7 +217,9 @@ def _name_kind(value: Any) -> str:
         return f"timestamps {'without' if value.tzinfo is None else 'with'} a time zone"
     if isinstance(value, date):
         return "dates"
-    return _TEXT if isinstance(value, str) else "numbers" if isinstance(value, Number) else ""
+    if isinstance(value, str):
+        return _TEXT
+    return "numbers" if isinstance(value, Number) else ""
 
 
 def _name_column(key: Any, at: int) -> str:

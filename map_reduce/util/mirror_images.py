@@ -70,6 +70,11 @@ def as_given(key: Any) -> Any:
     for part in parts:
         if type(part) is str and part in _MARKS:
             image = next(parts)
-            part = original(image) if part == VALUE else float("nan") if part == NAN else None
+            if part == VALUE:
+                part = original(image)
+            elif part == NAN:
+                part = float("nan")
+            else:
+                part = None
         given.append(part)
     return key if len(given) == len(key) else tuple(given)

@@ -117,7 +117,7 @@ def less(one: Any, other: Any) -> bool:
     levels: list[tuple[Iterator[tuple[Any, Any]], int]] = [(iter(((one, other),)), 0)]
     try:
         while levels:
-            pairs, otherwise = levels[-1]
+            pairs, length_difference = levels[-1]
             for left, right in pairs:
                 if _are_same_sequence_type(left, right):
                     if len(levels) > DEPTH_MAX:
@@ -135,8 +135,8 @@ def less(one: Any, other: Any) -> bool:
                         raise
             else:
                 levels.pop()
-                if otherwise:
-                    return otherwise < 0
+                if length_difference:
+                    return length_difference < 0
     except IncomparableError as error:
         # Imported lazily, because only this error path needs it.
         from map_reduce.util.mirror_images import as_given

@@ -23,9 +23,9 @@ def is_lasting(error: BaseException) -> bool:
     """Return whether an error is permanent, meaning that the server would also reject a retry."""
     if _names_wait(error):
         return False
-    advice = str(_read_header(error, "X-Should-Retry")).lower()
-    if advice in ("true", "false"):
-        return advice == "false"
+    should_retry = str(_read_header(error, "X-Should-Retry")).lower()
+    if should_retry in ("true", "false"):
+        return should_retry == "false"
     status = read_http_status(error)
     return status is not None and 400 <= status < 500 and status not in _PASSING_STATUSES
 

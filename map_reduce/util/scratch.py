@@ -88,13 +88,13 @@ def temporary_path() -> Iterator[str]:
 def make_room(folder: Path, size_bytes: int) -> bool:
     """Evict a folder's oldest downloads to free ``size_bytes``, and return whether that much
     fits."""
-    room_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
+    capacity_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
     kept_bytes = 0
     for path in sorted(folder.iterdir(), key=os.path.getmtime, reverse=True):
         kept_bytes += os.path.getsize(path)
-        if kept_bytes > room_bytes:
+        if kept_bytes > capacity_bytes:
             discard_file(path)
-    return room_bytes > 0
+    return capacity_bytes > 0
 
 
 class ScratchFolder:

@@ -76,9 +76,9 @@ def explain_timeout(output: str, limit_s: int) -> str:
 
 def explain_refusal(name: str, output: str, cause: str) -> str:
     """Return a hint if a reachable server rejected the login, or an empty string otherwise."""
-    for words, cure in REFUSALS.items():
-        if words in output:
-            return f"ssh cannot log in ({cause}); {cure.format(name=name)}"
+    for substring, hint in REFUSALS.items():
+        if substring in output:
+            return f"ssh cannot log in ({cause}); {hint.format(name=name)}"
     if FORBIDDEN in output and "stdio forwarding failed" in output:
         return (
             f"its jump host forbids forwarding ({cause}); allow it there (AllowTcpForwarding in "
@@ -90,4 +90,4 @@ def explain_refusal(name: str, output: str, cause: str) -> str:
 def make_printable(text: str) -> str:
     """Replace unprintable characters, so that a remote host's output cannot control the
     terminal."""
-    return "".join(sign if sign.isprintable() else "?" for sign in text)
+    return "".join(char if char.isprintable() else "?" for char in text)

@@ -154,13 +154,13 @@ def prepare_warning() -> Callable[..., None]:
     """Capture the user's current line, and return a function that warns there from any thread."""
     frame = _find_user_frame()[1]
     module = frame.f_globals.get("__name__", "<string>")
-    place = frame.f_code.co_filename, frame.f_lineno, module
+    location = frame.f_code.co_filename, frame.f_lineno, module
 
     def warn_there(text: str, **_: object) -> None:
         # Use the module's own registry, so that a loop warns only once but every run of a notebook
         # cell warns again.
         registry = vars(sys.modules.get(module, sys)).setdefault("__warningregistry__", {})
-        warnings.warn_explicit(text, MapReduceWarning, *place, registry)
+        warnings.warn_explicit(text, MapReduceWarning, *location, registry)
 
     return warn_there
 

@@ -84,11 +84,11 @@ class WebServer(ThreadingHTTPServer):
         self.server_close()
         self._thread.join()
         with self._lock:
-            left = list(self._started_s)
-        for request in left:
-            _abort(
-                request, SHUT_RD
-            )  # the thread still answers the current request, but no later one
+            active = list(self._started_s)
+        for request in active:
+            # Shut down only the read side, so that the thread can finish its current response but
+            # receives no more requests.
+            _abort(request, SHUT_RD)
 
     def server_bind(self) -> None:
         """Bind the socket without looking up the host's name, which can be slow."""
