@@ -1,4 +1,4 @@
-"""Formats cells for people, and aligns them in columns."""
+"""Formats cells for display, and aligns them in columns."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ from typing import Any
 from map_reduce.writers.values import json_encoder
 
 PADDING_MAX = 60
-"""A longer cell does not widen its column."""
+"""Maximum width to which a column is padded. Longer cells overflow instead of widening it."""
 
 _NUMBER = re.compile(r"([-+]?\d+(\.\d*)?(e[-+]?\d+)?|nan|-?inf)?")
 _encode_json = json_encoder(repr)
 
 
 class TableColumn:
-    """The width and alignment of a column on a terminal."""
+    """The width and alignment of a table column in terminal output."""
 
     def __init__(self, name: str) -> None:
         self.width = text_width(name)
         self._has_numbers = True
 
     def fit(self, texts: list[str], are_numbers: bool | None = None) -> None:
-        """Make room for these cells. By default, their texts show whether they are numbers."""
+        """Widen the column to fit the given cells, and update its alignment.
+
+        If ``are_numbers`` is None, the strings themselves determine whether the column is numeric.
+        """
         self.width = max(self.width, min(PADDING_MAX, max(map(text_width, texts), default=0)))
         if self._has_numbers:
             looks = map(_NUMBER.fullmatch, texts)
@@ -37,22 +40,23 @@ class TableColumn:
 
 
 def join_aligned(columns: Iterable[TableColumn], texts: Iterable[str]) -> str:
-    """Return a line of a table."""
+    """Pad each cell to its column's width, and join the cells into one line."""
     return "  ".join(map(TableColumn.pad, columns, texts)).rstrip()
 
 
 def cell_text(cell: Any) -> str:
-    """Return a cell as text: nothing for None, and JSON for a list or a dict."""
+    """Convert a cell to a string. None becomes empty, and a list or dict becomes JSON."""
     if isinstance(cell, list | dict):
         try:
             return _encode_json(cell)
-        except ValueError:  # for example, it contains NaN
+        except ValueError:
+            # The value has no JSON form, so fall back to Python's notation.
             return str(cell)
     return "" if cell is None else str(cell)
 
 
 def readable_text(cell: Any) -> str:
-    """Return a cell for people: a float is rounded, and control characters are escaped."""
+    """Format a cell for display, rounding floats and escaping control characters."""
     if isinstance(cell, float):
         return str(round(cell, 4)) if abs(cell) >= 1 else f"{cell:.4g}"
     text = cell_text(cell)
@@ -62,7 +66,7 @@ def readable_text(cell: Any) -> str:
 
 
 def text_width(text: str) -> int:
-    """Return the number of places that a text takes on a terminal."""
+    """Return the display width of a string, in terminal columns."""
     if text.isascii():
         return len(text)
     wide = sum(unicodedata.east_asian_width(sign) in "WF" for sign in text)

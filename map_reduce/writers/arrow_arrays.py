@@ -1,16 +1,19 @@
-"""Converts Python values to arrays of pyarrow without changing a value.
+"""Converts Python values to pyarrow arrays without altering any value.
 
-pyarrow chooses the type of an array by its first values, and forces the others into it: a datetime
-after a date loses its time, a number after a datetime becomes a time in 1970, text next to bytes
-becomes bytes. So unless all values have one type that is known to be safe, the array is converted
-back and compared with them.
+pyarrow infers an array's type from the first values, and coerces the others to that type. A
+datetime after a date loses its time, a number after a datetime becomes a time in 1970, and a string
+next to bytes becomes bytes. Unless the values' types are known to be safe, the array is therefore
+converted back and compared with the original values.
 
-These differences are accepted, because a column has only one type: an int becomes an equal float
-or Decimal, a float next to Decimals becomes an equal Decimal, a tuple or set becomes a list, a dict
-gets None for the keys of other dicts, and a time with a zone becomes the same instant in the zone
-of the column.
+Because a column has only one type, these conversions are accepted:
 
-This module is imported only if results become a table.
+- an int becomes an equal float or Decimal;
+- a float next to Decimals becomes an equal Decimal;
+- a tuple or set becomes a list;
+- a dict gets None for keys that only other dicts have;
+- a timezone-aware time becomes the same instant in the column's time zone.
+
+This module is imported only when results are converted to a table.
 """
 
 from __future__ import annotations
@@ -37,20 +40,22 @@ CONVERSION_ERRORS = (
     TypeError,
     ValueError,
 )
-"""What the functions of this module raise if values do not fit. ``ArrowException`` would also
-include a lack of memory."""
+"""The exceptions that this module raises if values do not fit an Arrow type.
+
+The base class ``ArrowException`` is not used, because it also covers out-of-memory errors.
+"""
 
 
 _SAFE_TOGETHER = ({int, float}, {int, Decimal}, {str}, {bytes}, {bool}, {date}, {timedelta})
-"""Types for which pyarrow either is exact or raises an error."""
+"""Combinations of types that pyarrow either converts exactly or rejects with an error."""
 
 
 _FLOATS_AS_DECIMALS = pa.decimal256(76, 56)
-"""Holds every float from 1/16 to 10**20 exactly."""
+"""A decimal type that represents every float from 1/16 to 10**20 exactly."""
 
 
 def exact_array(values: Sequence[Any]) -> Any:
-    """Return an array with these values. Raises :data:`CONVERSION_ERRORS` if there is none."""
+    """Convert values losslessly to an Arrow array, or raise one of :data:`CONVERSION_ERRORS`."""
     if {float, Decimal} <= kinds_of(values):
         values = _floats_as_decimals(values)
     array = pa.array(values)
@@ -63,21 +68,23 @@ def exact_array(values: Sequence[Any]) -> Any:
 
 
 def array_of_type(values: Sequence[Any], kind: Any) -> Any:
-    """Return an array of this type. Raises :data:`CONVERSION_ERRORS` if a value would change."""
+    """Convert values losslessly to the Arrow type ``kind``, or raise :data:`CONVERSION_ERRORS`."""
     array = pa.array(values, kind)
     _check(values, array)
     return array
 
 
 def exact_cast(column: Any, kind: Any) -> Any:
-    """Cast a column to a type. Raises :data:`CONVERSION_ERRORS` if a value would change."""
+    """Cast a column losslessly to the Arrow type ``kind``, or raise :data:`CONVERSION_ERRORS`."""
     if column.null_count == len(column) and column.type != kind:
         return pa.nulls(len(column), kind)
-    if types.is_floating(column.type) and types.is_decimal(kind):  # a cast would round
+    # pyarrow's cast from float to decimal would round, so convert in Python.
+    if types.is_floating(column.type) and types.is_decimal(kind):
         return pa.array(_floats_as_decimals(column.to_pylist()), kind)
     try:
         cast = column.cast(kind)
-    except CONVERSION_ERRORS:  # ints become Decimals only if the type has room for any int
+    except CONVERSION_ERRORS:
+        # pyarrow casts ints to a decimal type only if that type can hold every possible int.
         return array_of_type(column.to_pylist(), kind)
     is_checked_by_pyarrow = (
         kind == column.type
@@ -91,7 +98,7 @@ def exact_cast(column: Any, kind: Any) -> Any:
 
 
 def prefer_decimals(schemas: Sequence[Any]) -> list[Any]:
-    """Return the schemas with Decimals for floats in the columns where another one has Decimals."""
+    """Change float columns to a decimal type if any of the schemas has decimals in that column."""
     names = {field.name for schema in schemas for field in schema if types.is_decimal(field.type)}
     return [
         pa.schema(
@@ -131,7 +138,8 @@ def _are_safe(values: Sequence[Any]) -> bool:
 
 
 def _has_nanoseconds(value: Any) -> bool:
-    if isinstance(value, datetime | timedelta):  # the subclasses of pandas
+    # Only pandas' subclasses, Timestamp and Timedelta, have nanoseconds.
+    if isinstance(value, datetime | timedelta):
         return bool(getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0))
     if isinstance(value, dict):
         return any(map(_has_nanoseconds, value.values()))
@@ -159,7 +167,8 @@ def _check(values: Sequence[Any], array: Any) -> None:
 def _is_same(value: Any, stored: Any) -> bool:
     if isinstance(value, pa.Scalar):
         value = value.as_py()
-    if isinstance(stored, dict) and isinstance(value, tuple):  # an entry of a map
+    # A (key, value) tuple that is an entry of an Arrow map is read back as a dict.
+    if isinstance(stored, dict) and isinstance(value, tuple):
         stored = [*stored.values()]
     if isinstance(stored, list | tuple):
         return len(value) == len(stored) and all(map(_is_same, value, stored))
@@ -169,8 +178,10 @@ def _is_same(value: Any, stored: Any) -> bool:
             for key, item in value.items()
         )
     if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
-        value = value.item()  # NumPy would compare with fewer digits
-    if value is None or value != value:  # NaN or NaT
+        # Convert to a Python number, because NumPy would compare at a lower precision.
+        value = value.item()
+    # Only NaN and NaT are not equal to themselves.
+    if value is None or value != value:
         return stored is None or stored != stored
     if any(isinstance(value, kind) != isinstance(stored, kind) for kind in (bool, str)):
         return False
@@ -182,7 +193,10 @@ def _is_same(value: Any, stored: Any) -> bool:
 
 
 def _is_same_instant(first: datetime, other: datetime) -> bool:
-    """Unlike ``==``, this also works in the hour that repeats when summer time ends."""
+    """Return whether two datetimes represent the same instant.
+
+    Unlike ``==``, this also works during the repeated hour at the end of daylight saving time.
+    """
     offset = first.utcoffset()
     other_offset = other.utcoffset()
     if offset is None or other_offset is None:

@@ -1,4 +1,4 @@
-"""Replaces values that pyarrow refuses with ones that mean the same."""
+"""Replaces values that pyarrow rejects with equivalent values that it accepts."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ _ARRAYS = ("ndarray", "matrix", "recarray")
 
 
 def to_arrow_cell(value: Any, tuples_as_structs: bool) -> Any:
-    """Return a value with None for what pandas marks as missing, Decimals for ints of more than 64
-    bits, dicts for dataclasses, named tuples and records, and lists for arrays and data frames.
+    """Recursively convert a value to types that pyarrow accepts.
+
+    pandas' missing values become None, and ints beyond 64 bits become Decimals. Dataclasses, named
+    tuples and records become dicts. Arrays and data frames become lists.
 
     Args:
-        tuples_as_structs: make dicts of other tuples too, whose elements can then differ in type.
+        tuples_as_structs: also convert plain tuples to dicts, so that their elements can have
+            different types.
     """
     if isinstance(value, enum.Enum):
         return to_arrow_cell(value.value, tuples_as_structs)
@@ -30,7 +33,8 @@ def to_arrow_cell(value: Any, tuples_as_structs: bool) -> Any:
         return None
     value = tensor_to_array(value)
     if type(value).__name__ in _ARRAYS and type(value).__module__.startswith("numpy"):
-        array = value.__array__()  # the rows of a matrix would be matrices
+        # Convert to a plain ndarray, because the rows of a matrix are again matrices.
+        array = value.__array__()
         if not array.ndim:
             return to_arrow_cell(array[()], tuples_as_structs)
         if array.ndim > 1 or array.dtype == object or array.dtype.names:

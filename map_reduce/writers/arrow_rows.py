@@ -1,6 +1,6 @@
-"""Lets the rows of a frame stay in Arrow's form among the items that become a table.
+"""Keeps the rows of data frames in Arrow format while items are collected into a table.
 
-They get the columns that they would get as dicts (``columns.py``), but keep their types.
+The rows get the same columns as if they were dicts (``columns.py``), but keep their Arrow types.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from map_reduce.writers.columns import (
 )
 
 FROM_VALUES = {b"map_reduce.from_values": b""}
-"""The metadata of a frame's column of objects, whose type only their values have decided."""
+"""Field metadata that marks a data frame's object column, whose type was inferred from values."""
 
 
 class ArrowRows:
-    """Stands for several items, which are the rows of a :class:`pyarrow.Table`."""
+    """A :class:`pyarrow.Table` whose rows represent consecutive items of a pipeline."""
 
     __slots__ = ("table",)
 
@@ -41,7 +41,8 @@ class ArrowRows:
         return f"<{rows} of {shortened(', '.join(self.table.column_names))}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """The pickle of a slice of a table would have all rows of that table."""
+        """Pickle the rows as an IPC stream, because a pickled slice would include the whole
+        table."""
         pa = require_pyarrow()
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, self.table.schema) as stream:
@@ -54,7 +55,7 @@ def _from_stream(data: bytes) -> ArrowRows:
 
 
 def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] | ArrowRows:
-    """Add the columns of one row or of many, and return what ``items.to_tables`` takes."""
+    """Add the columns of one row or many to ``union``, and return the input for ``to_tables``."""
     if not isinstance(rows, ArrowRows):
         return union.add(rows)
     names = rows.table.column_names
@@ -63,7 +64,7 @@ def add_to_union(union: ColumnUnion, rows: ResultRow | ArrowRows) -> list[Any] |
 
 
 def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
-    """Return the table of some rows that were added to ``union``, with all its columns."""
+    """Return a table with all columns of ``union``, using nulls for those that ``table`` omits."""
     pa = require_pyarrow()
     known = types.schema.by_name
     positions = {column: at for at, column in enumerate(columns_of_names(table.column_names))}
@@ -72,7 +73,8 @@ def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
     for column, name in name_columns(union.columns, PIPELINE).items():
         at = positions.get(column)
         array = pa.nulls(len(table)) if at is None else table.column(at)
-        # The metadata also has the types of extensions that this process has not registered.
+        # Keep the metadata, because it describes extension types that this process has not
+        # registered.
         metadata = None if at is None else table.field(at).metadata
         is_from_values = metadata == FROM_VALUES
         field = pa.field(name, array.type, metadata=None if is_from_values else metadata)
@@ -86,7 +88,8 @@ def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
 def _for_file(
     field: Any, array: Any, known: Column | None, *, is_from_values: bool
 ) -> tuple[Any, Any]:
-    """Return a frame's column as it is saved, and a field that notes its own type."""
+    """Return the field and array to save for a frame's column, with its original type as
+    metadata."""
     from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
     from map_reduce.writers.type_metadata import restored_type, with_note
 

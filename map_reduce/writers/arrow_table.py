@@ -1,4 +1,4 @@
-"""Converts results to a table of Arrow. ``columns.py`` says which columns they have."""
+"""Converts results to an Arrow table, with the columns that ``columns.py`` defines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PLAIN = frozenset((str, float, bool, bytes, date, type(None)))
 
 
 class TableTypes(NamedTuple):
-    """What decides the types of columns besides their values. See ``column_types.py``."""
+    """The factors other than values that determine a table's column types (``column_types.py``)."""
 
     use: TableUse = "frame"
     schema: Schema = UNKNOWN
@@ -29,7 +29,7 @@ BY_VALUES = TableTypes()
 
 
 def require_pyarrow() -> Any:
-    """Import and return pyarrow. Raises ConfigError if it is not installed."""
+    """Import and return pyarrow. Raise ConfigError if it is not installed."""
     try:
         import pyarrow as pa
     except ImportError as error:
@@ -40,7 +40,7 @@ def require_pyarrow() -> Any:
 
 
 def check_fits_table(key: Any, value: Any) -> Any:
-    """Return the value, if it and its key fit into columns. Raises OutputError otherwise."""
+    """Return ``value`` if the result can be stored as a table row. Otherwise raise OutputError."""
     if not (_is_plain(key) and _is_plain(value)):
         build_table([key], [value])
     return value
@@ -58,14 +58,14 @@ def build_table(
     names: Sequence[str] | None = None,
     types: TableTypes = BY_VALUES,
 ) -> Any:
-    """Return a table with a row for each result.
+    """Return an Arrow table with one row per result.
 
     Args:
-        names: new names for all columns. Without results, the table has these columns.
+        names: replacement names for all columns. If there are no results, these are the columns.
 
     Raises:
         ConfigError: the number of names is wrong, or pyarrow is not installed.
-        OutputError: the values of a column have no common type; the message names the result.
+        OutputError: a column's values have no common type. The message shows the offending result.
     """
     cells = split_all(keys, "key") | split_all(values, "value", JOB_TABLE.divided_values)
     columns = {name: cells[column] for column, name in name_columns(cells, JOB_TABLE).items()}
@@ -85,10 +85,10 @@ def table_of_columns(
     row_error: Callable[[int, str], OutputError],
     types: TableTypes = BY_VALUES,
 ) -> Any:
-    """Return a table with these columns. ``names`` and errors are as for :func:`build_table`.
+    """Build an Arrow table from named columns. ``names`` and errors are as for :func:`build_table`.
 
     Args:
-        row_error: returns the error for the number of a row that does not fit, and the reason.
+        row_error: builds the error for a row that does not fit, given its index and the reason.
     """
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
@@ -122,12 +122,12 @@ def table_of_columns(
 
 
 def is_converted(cells: Sequence[Any]) -> bool:
-    """Whether the cells of a column already are in Arrow's form."""
+    """Return whether a column's cells are already in Arrow format."""
     return isinstance(cells, require_pyarrow().ChunkedArray)
 
 
 def array_of_cells(cells: Sequence[Any]) -> Any:
-    """Return a column. Its values are converted only as far as pyarrow needs it."""
+    """Convert cells to an Arrow array, changing their types only if pyarrow requires it."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.arrow_cells import to_arrow_cell
 
@@ -135,7 +135,8 @@ def array_of_cells(cells: Sequence[Any]) -> Any:
         return _array_of_valid_text(cells)
     except CONVERSION_ERRORS:
         for tuples_as_structs in (False, True):
-            with suppress(RecursionError, *CONVERSION_ERRORS):  # the first error says most
+            # If the fallbacks fail too, re-raise the first error, which is the most informative.
+            with suppress(RecursionError, *CONVERSION_ERRORS):
                 converted = [to_arrow_cell(cell, tuples_as_structs) for cell in cells]
                 return _array_of_valid_text(converted)
         raise
@@ -146,12 +147,14 @@ def _array_of_valid_text(cells: Sequence[Any]) -> Any:
 
     try:
         return exact_array(cells)
-    except UnicodeEncodeError:  # half a surrogate pair, or an undecodable byte
+    except UnicodeEncodeError:
+        # A string contains a lone surrogate, possibly from an undecodable byte.
         return exact_array([valid_text(cell) if isinstance(cell, str) else cell for cell in cells])
 
 
 def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:
-    """Return the number of the first cell that does not fit with the earlier ones, and why."""
+    """Bisect to the first cell that conflicts with earlier cells, and return its index and
+    reason."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
     fit = 0

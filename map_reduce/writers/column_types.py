@@ -1,10 +1,11 @@
-"""Chooses the type of a table's column, so that it depends as little as possible on the rows.
+"""Chooses the Arrow type of a table column, so that it depends as little as possible on the rows.
 
-A known type (``util/schema.py``) counts if the values fit it exactly. Otherwise the values decide.
-In a file, their Decimals then get room for those of other runs, because other programs read a
-folder with the types of its first file. See ``docs/decisions/0036-values-of-tables-are-exact.md``.
+A type from the schema (``util/schema.py``) is used if the values fit it exactly. Otherwise the type
+is inferred from the values. In a file, an inferred decimal type is widened to fit the values of
+other runs too, because other programs read a whole folder with the types of its first file. See
+``docs/decisions/0036-values-of-tables-are-exact.md``.
 
-This module is imported only if results become a table.
+This module is imported only when results are converted to a table.
 """
 
 from __future__ import annotations
@@ -23,13 +24,19 @@ from map_reduce.writers.columns import TableUse
 from map_reduce.writers.empty_dicts import without_placeholders
 
 DECIMAL_DIGITS = 38
-"""The most that DuckDB, Polars and Spark read as exact numbers."""
+"""Maximum decimal precision that DuckDB, Polars and Spark read as exact numbers."""
 
 DECIMAL_PLACES = (9, 18, 28)
-"""With 9 places, DuckDB can still multiply two columns. 28 are those of a quotient in Python."""
+"""The preferred scales for saved decimal columns.
+
+With 9 places, DuckDB can still multiply two columns. A quotient in Python has 28 digits.
+"""
 
 EMPTY_DECIMALS = pa.decimal128(18, DECIMAL_PLACES[0])
-"""For a frame's column without values. pyarrow cannot add or multiply columns of 38 digits."""
+"""The type of a data frame's decimal column that contains only nulls.
+
+It has 18 digits, because pyarrow cannot add or multiply columns with 38.
+"""
 
 _OF_CLASSES = {
     "int": pa.int64(),
@@ -63,13 +70,15 @@ _FAMILIES = (
 
 
 def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use: TableUse) -> Any:
-    """Return a column in its final type.
+    """Convert a column to its final type, using the schema's type if the values fit.
 
     Args:
-        array: has the ``cells``, in the type that they need.
+        array: the ``cells`` as an Arrow array, with the type inferred from their values.
     """
     stored, of_class = (None, None) if known is None else _find_types(known)
-    if use == "frame" and of_class is not None:  # calculations can overflow a narrower type
+    # Data frames get the type of the values' class, because arithmetic could overflow the source's
+    # narrower type.
+    if use == "frame" and of_class is not None:
         stored = None
     if types.is_null(array.type):
         kind = of_class if stored is None else stored
@@ -88,11 +97,13 @@ def with_known_type(array: Any, cells: Sequence[Any], known: Column | None, use:
 
 
 def with_saved_type(array: Any, kind: Any) -> Any:
-    """Return a frame's column in the type of the file that it was read from, if its values fit."""
-    if types.is_large_list(array.type) and types.is_list(kind):  # Polars has no other lists
+    """Cast a data frame's column back to its type in the source file, if its values fit."""
+    # Polars supports only large lists.
+    if types.is_large_list(array.type) and types.is_list(kind):
         kind = pa.large_list(kind.value_type)
     with suppress(*CONVERSION_ERRORS):
-        # These fail the round trip below: pyarrow wants room for any int in a Decimal.
+        # These two cases would fail the round trip below, because pyarrow casts ints to a decimal
+        # type only if it can hold every possible int.
         if types.is_decimal(array.type) and types.is_uint64(kind):
             return array.cast(kind)
         if types.is_integer(array.type) and types.is_decimal(kind):
@@ -104,7 +115,7 @@ def with_saved_type(array: Any, kind: Any) -> Any:
 
 
 def _are_equal_floats(one: Any, other: Any) -> bool:
-    """Unlike ``equals``, this takes NaN for equal to itself."""
+    """Return whether two float arrays are equal. Unlike in ``equals``, NaN equals itself."""
     from pyarrow import compute
 
     if not types.is_floating(other.type):
@@ -114,7 +125,7 @@ def _are_equal_floats(one: Any, other: Any) -> bool:
 
 
 def type_for_no_values(kind: Any) -> Any:
-    """Return the type in which a column without values leaves room for calculations."""
+    """Return the type for an all-null column, adjusted so that arithmetic on it cannot overflow."""
     if types.is_integer(kind):
         return pa.int64()
     if types.is_floating(kind):
@@ -124,13 +135,13 @@ def type_for_no_values(kind: Any) -> Any:
 
 
 def with_room(array: Any) -> Any:
-    """Return a column whose type its values have decided, in the type that it gets in a file."""
+    """Widen the decimals in a column with an inferred type, for saving to a file."""
     kind = roomy_type(array.type)
     return array if kind == array.type else array.cast(kind)
 
 
 def roomy_type(kind: Any) -> Any:
-    """Return the type with more digits for its Decimals."""
+    """Return a type in which all decimals, including nested ones, are widened to 38 digits."""
     if not types.is_decimal(kind):
         return _replace_parts(kind, roomy_type)
     whole_digits = kind.precision - kind.scale
@@ -141,7 +152,7 @@ def roomy_type(kind: Any) -> Any:
 
 
 def can_become(own: Any, kind: Any) -> bool:
-    """Whether values of the first type keep their meaning in the other one, if they fit it."""
+    """Return whether values of type ``own`` keep their meaning in type ``kind``, if they fit."""
     if own == kind or types.is_null(own):
         return True
     if is_list(own):
@@ -151,21 +162,25 @@ def can_become(own: Any, kind: Any) -> bool:
         return all(one.name in fields and can_become(one.type, fields[one.name]) for one in own)
     if types.is_integer(own) and (types.is_floating(kind) or types.is_decimal(kind)):
         return True
-    if types.is_decimal(own) and types.is_uint64(kind):  # ints beyond int64
+    # Ints beyond the range of int64 are represented as decimals.
+    if types.is_decimal(own) and types.is_uint64(kind):
         return not own.scale
     return any(is_member(own) and is_member(kind) for is_member in _FAMILIES)
 
 
 def _convert(array: Any, cells: Sequence[Any], kind: Any) -> Any:
-    """Return the same values in this type. Raises ``CONVERSION_ERRORS`` if they do not fit."""
+    """Convert an array losslessly to the type ``kind``, or raise ``CONVERSION_ERRORS``."""
     if array.type == kind:
         return array
     if not can_become(array.type, kind):
         raise TypeError(f"{array.type} is not {kind}")
-    if types.is_decimal(array.type) and types.is_uint64(kind):  # Decimals stand for large ints
+    # These decimals represent ints beyond the range of int64.
+    if types.is_decimal(array.type) and types.is_uint64(kind):
         return array.cast(kind)
     if not types.is_map(kind):
-        with suppress(*CONVERSION_ERRORS):  # pyarrow lacks some casts, and NaN equals nothing
+        # The round trip can fail for valid data, because pyarrow does not implement every cast and
+        # NaN is not equal to itself.
+        with suppress(*CONVERSION_ERRORS):
             if (cast := array.cast(kind)).cast(array.type).equals(array):
                 return cast
     return array_of_type(cells, kind)
@@ -173,20 +188,26 @@ def _convert(array: Any, cells: Sequence[Any], kind: Any) -> Any:
 
 @lru_cache(maxsize=4096)
 def _find_types(known: Column) -> tuple[Any, Any]:
-    """Return the type of a column's source, and that for the class of its values; each or None."""
-    if known.is_unseen:  # as text, it would make other programs read the numbers of other files so
+    """Return the Arrow types of a column's source and of its values' class. Either can be None."""
+    # The type str is only a guess here. Saving it would make other programs read the numbers in
+    # other files as strings.
+    if known.is_unseen:
         return None, None
     field = known.arrow_field()
     stored = None if field is None else _as_written(field.type)
     if getattr(stored, "extension_name", "arrow.uuid") != "arrow.uuid":
-        return None, None  # only values show what other extensions become
+        # For any other extension type, the result type can only be inferred from the values.
+        return None, None
     if known.has_zone:
         return stored, pa.timestamp("us", getattr(stored, "tz", "UTC"))
     return stored, _OF_CLASSES.get(known.type)
 
 
 def _as_written(kind: Any) -> Any:
-    """Return a type without dictionaries, since rows do not have their order, and without views."""
+    """Return a type without dictionary encodings and view types.
+
+    Dictionaries are removed because rows do not preserve the order of a dictionary's entries.
+    """
     if types.is_dictionary(kind):
         return _as_written(kind.value_type)
     kind = without_placeholders(_WITHOUT_VIEWS.get(str(kind), kind))
@@ -194,17 +215,20 @@ def _as_written(kind: Any) -> Any:
 
 
 def _for_gaps(kind: Any, gaps: int) -> Any:
-    """pyarrow cannot read a missing list of a fixed size from Parquet."""
+    """Turn a fixed-size list type into a variable-size one if the column has nulls.
+
+    pyarrow cannot read a null fixed-size list from Parquet.
+    """
     return pa.list_(kind.value_type) if gaps and types.is_fixed_size_list(kind) else kind
 
 
 def is_list(kind: Any) -> bool:
-    """Whether a type is a list of any form, but no map."""
+    """Return whether an Arrow type is any kind of list, excluding maps."""
     return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
 
 
 def _replace_parts(kind: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a nested type with changed parts, all of which can be missing."""
+    """Apply ``change`` to each child type of a nested type, and make the children nullable."""
     if types.is_map(kind):
         return pa.map_(change(kind.key_type), change(kind.item_type))
     if types.is_struct(kind):

@@ -1,12 +1,12 @@
-"""Divides results into named cells, for CSV, Parquet, data frames and the shell alike.
+"""Splits results into named cells, in the same way for CSV, Parquet, data frames and the shell.
 
-There is one rule, :func:`split`: each field of a dict, a dataclass or a named tuple is a column,
-the elements of a tuple are numbered columns, and any other value is one cell. A
-:class:`ColumnRule` holds the differences between jobs and pipelines that the manual describes.
+:func:`split` implements the only rule. Each field of a dict, dataclass or named tuple is a column,
+the elements of a tuple are numbered columns, and any other value is a single cell. A
+:class:`ColumnRule` holds the documented differences between jobs and pipelines.
 
-A column is identified by its side and its field, and gets its name only when all columns are
-known. So the right ``id`` of a join stays apart from the left ``id``, even in a task in which no
-row has a left side.
+A column is identified by its *side* and its field, and is named only once all columns are known.
+This keeps the right ``id`` of a join distinct from the left ``id``, even in a task in which no row
+has a left side::
 
     ("a", (2, 15)) in a job   ("key", "key"), ("value", "value_0"), ("value", "value_1")
     ("a", (2, 15))            ("0", "key"), ("1", "value")
@@ -14,8 +14,8 @@ row has a left side.
     ({"id": 1}, {"id": 2})    ("0", "id"), ("1", "id"), which is named id_right
     (None, {"id": 2})         ("1", "id")
 
-Each join of a join adds a digit to the side. Columns are ordered by side, and then by their first
-appearance. Data folders and the cache store columns, so the sides must keep their spelling.
+Each level of nested joins appends a digit to the side. Columns are ordered by side, and then by
+first appearance. Data folders and the cache store columns, so the side strings must not change.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     from map_reduce.util.schema import Schema
 
 ResultColumn = tuple[str, str]
-"""A side and a field."""
+"""The identity of a column: its side (key or value, left or right) and its field name."""
 
 ResultRow = tuple[tuple[ResultColumn, ...], list[Any]]
-"""The columns of a result, and its cell for each."""
+"""A result's columns, and its cell in each of them."""
 
 TableUse = Literal["file", "frame"]
-"""Whether a table is saved, or given to the script or a function, which can calculate with it."""
+"""Whether a table is saved to a file, or passed to user code that might compute with it."""
 
 SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 
@@ -49,27 +49,29 @@ _LEFT = "0"
 _RIGHT = "1"
 
 _OPTIONAL = "?"
-"""Ends the side of a column for a None or an empty item, which can also stand for missing fields.
-Such a column is left out if its side has others."""
+"""The side suffix for the placeholder column of a None or an empty item.
+
+Such a value can also represent missing fields, so the column is omitted if its side has others.
+"""
 
 EMPTY_COLUMN: ResultColumn = (_LEFT + _OPTIONAL, "value")
-"""The column of an item without contents."""
+"""The placeholder column for an empty item."""
 
 
 @dataclasses.dataclass(frozen=True)
 class ColumnRule:
-    """What differs between the columns of jobs and those of pipelines.
+    """The rules for deriving columns that differ between jobs and pipelines.
 
     Attributes:
-        divided_values: the sequences that get a column for each element, if they are the value.
-            Without joins, the same applies to the key.
-        has_keys: whether a writer gets keys beside its values. A table is then divided column by
-            column (:func:`split_all`), and otherwise item by item.
-        has_joins: whether a pair can be that of a join, with a missing side or further pairs.
-        repeated_name: the pattern for the name of a column whose field is that of an earlier one.
-        has_header: whether CSV has a header by default. The tasks then write it themselves, and
-            give every row all columns. Without it, a row has only its own cells.
-        least_columns: those of a header if there are no others.
+        divided_values: the sequence types that are split into one column per element when they are
+            a result's value. Without joins, this also applies to the key.
+        has_keys: whether a writer receives keys as well as values. If so, a table is built column
+            by column (:func:`split_all`), and otherwise item by item.
+        has_joins: whether a pair can be a join result, with a missing side or nested pairs.
+        repeated_name: the format string for naming a column whose field name is already taken.
+        has_header: whether CSV files have a header by default. If so, the tasks write the header
+            themselves, and pad every row to all columns. Otherwise a row has only its own cells.
+        least_columns: the header's columns if there are no others.
     """
 
     divided_values: tuple[type, ...]
@@ -90,7 +92,7 @@ JOB = ColumnRule(
 )
 
 JOB_TABLE = dataclasses.replace(JOB, divided_values=(tuple,))
-"""Unlike a cell of CSV, that of a table can hold a list."""
+"""The column rule for a job's tables, whose cells can hold lists, unlike CSV cells."""
 
 PIPELINE = ColumnRule(
     divided_values=(), has_keys=False, has_joins=True, repeated_name="{name}_right", has_header=True
@@ -98,7 +100,7 @@ PIPELINE = ColumnRule(
 
 
 def fields_of(value: Any) -> Mapping[Any, Any] | None:
-    """Return the fields of a mapping, a named tuple or another record; None for other values."""
+    """Return the fields of a mapping, named tuple or other record, or None for any other value."""
     kind = type(value)
     if kind in SCALARS or kind is tuple:
         return None
@@ -110,11 +112,11 @@ def fields_of(value: Any) -> Mapping[Any, Any] | None:
 
 
 def split(value: Any, side: str, name: str, divided: tuple[type, ...] = (tuple,)) -> ResultRow:
-    """Return the columns and the cells of a key, a value or an item.
+    """Split a key, value or item into columns and cells.
 
     Args:
-        name: of a single cell, and the beginning of numbered names.
-        divided: the sequences that get a column for each element.
+        name: the column name for a single cell, and the prefix for numbered columns.
+        divided: the sequence types that are split into one column per element.
 
     Raises:
         ValueError: two fields have the same name.
@@ -142,7 +144,7 @@ def _numbered_columns(side: str, name: str, count: int) -> tuple[ResultColumn, .
 
 
 def split_pair(key: Any, value: Any, rule: ColumnRule) -> ResultRow:
-    """Return the columns and the cells of a result. Raises as :func:`split`."""
+    """Split a key-value pair into columns and cells. Raise ValueError for duplicate field names."""
     if rule.has_joins:
         return _split_join(key, value, "", rule)
     key_columns, key_cells = split(key, "key", "key", rule.divided_values)
@@ -151,8 +153,7 @@ def split_pair(key: Any, value: Any, rule: ColumnRule) -> ResultRow:
 
 
 def split_item(item: Any) -> ResultRow:
-    """Return the columns and the cells of a pipeline's item. Raises OutputError if two fields have
-    the same name."""
+    """Split a pipeline item into columns and cells. Raise OutputError for duplicate field names."""
     try:
         if type(item) is dict:
             row = _named_columns(_LEFT, *item), [*item.values()]
@@ -169,7 +170,8 @@ def split_item(item: Any) -> ResultRow:
 
 
 def _split_join(left: Any, right: Any, side: str, rule: ColumnRule) -> ResultRow:
-    """Split a pair. A None beside a value with fields is the missing side of a join."""
+    """Split a pair into columns and cells, treating None next to a record as a join's missing
+    side."""
     halves = (
         (left, right, _LEFT, "key", (tuple,)),
         (right, left, _RIGHT, "value", rule.divided_values),
@@ -191,7 +193,7 @@ def _split_join(left: Any, right: Any, side: str, rule: ColumnRule) -> ResultRow
 
 
 def _has_fields(value: Any) -> bool:
-    """Whether a value has fields, or is the pair of a join of such values."""
+    """Return whether a value has named fields, or is a join pair that contains such a value."""
     if type(value) is tuple:
         return len(value) == 2 and (_has_fields(value[0]) or _has_fields(value[1]))
     return fields_of(value) is not None
@@ -200,10 +202,11 @@ def _has_fields(value: Any) -> bool:
 def split_all(
     values: Sequence[Any], side: str, divided: tuple[type, ...] = (tuple,)
 ) -> dict[ResultColumn, Sequence[Any]]:
-    """Return the cells of all keys or all values of a job, column by column, with None for gaps.
+    """Split all keys or all values of a job into columns, with None for missing cells.
 
-    For speed, :func:`split` gets only one value, which has the fields of all. Values of different
-    forms stay in one column, since a table can hold them only there, as lists, or not at all.
+    For speed, :func:`split` is called only once, on a value that has the fields of all values.
+    Values of different shapes stay in a single column, because a table can hold them only as lists
+    in one column, if at all.
     """
     kinds = set(map(type, values)) - {type(None)}
     if kinds and all(issubclass(kind, divided) for kind in kinds):
@@ -229,10 +232,10 @@ def _is_record_class(kind: type) -> bool:
 
 
 def name_columns(columns: Iterable[ResultColumn], rule: ColumnRule) -> dict[ResultColumn, str]:
-    """Return the columns of a file or table in their order, each with a different name.
+    """Assign a unique name to each column of a file or table, and return them in output order.
 
     Args:
-        columns: those of all results, in the order of their appearance; they can repeat.
+        columns: the columns of all results, in order of appearance. Duplicates are allowed.
     """
     unique = dict.fromkeys(columns)
     sides = {side for side, _ in unique}
@@ -247,7 +250,7 @@ def name_columns(columns: Iterable[ResultColumn], rule: ColumnRule) -> dict[Resu
 
 
 def distinct_names(columns: Sequence[ResultColumn], rule: ColumnRule) -> list[str]:
-    """Return a different name for each column. The first column of each field keeps that name."""
+    """Return a unique name for each column. The first column with a given field keeps that name."""
     owners = {field: at for at, (_, field) in reversed([*enumerate(columns)])}
     names = []
     for at, (side, field) in enumerate(columns):
@@ -259,17 +262,20 @@ def distinct_names(columns: Sequence[ResultColumn], rule: ColumnRule) -> list[st
 
 
 def columns_of_names(names: Iterable[str]) -> tuple[ResultColumn, ...]:
-    """Return the columns of a pipeline's file, if its items have these fields and are no pairs."""
+    """Return the columns of pipeline items that have the given fields and are not pairs."""
     return tuple((_LEFT, name) for name in names)
 
 
 def columns_of_schema(schema: Schema) -> tuple[ResultColumn, ...]:
-    """Return the columns of a result without rows; () if they are unknown."""
+    """Return a schema's columns, for a result without rows. Return () if they are unknown."""
     return columns_of_names(dict.fromkeys(valid_text(str(name)) for name in schema.names))
 
 
 def warn_of_spellings(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
-    """Warn of a column that some rows spell differently. Rows with both spellings mean two."""
+    """Warn if different rows spell the same column name differently.
+
+    If any row contains both spellings, they are treated as two separate columns.
+    """
     layouts = [*dict.fromkeys(layouts)]
     if len(layouts) < 2:
         return
@@ -281,7 +287,8 @@ def warn_of_spellings(layouts: Iterable[tuple[ResultColumn, ...]]) -> None:
 
 
 def _folded(column: ResultColumn) -> ResultColumn:
-    from map_reduce.util.column_names import fold_name  # late: most rows have the same columns
+    # Imported lazily, because the rows usually all have the same columns.
+    from map_reduce.util.column_names import fold_name
 
     return column[0], fold_name(column[1])
 
@@ -298,10 +305,10 @@ def _warn_of_spelling(first: str, other: str) -> None:
 
 
 class ColumnUnion:
-    """The columns of the rows so far. A column keeps its position when others are added.
+    """The union of the columns of all rows added so far. A column's position never changes.
 
     Attributes:
-        columns: in the order of their positions.
+        columns: the columns, in order of position.
     """
 
     def __init__(self, columns: Iterable[ResultColumn] = ()) -> None:
@@ -311,7 +318,7 @@ class ColumnUnion:
         self._spelled = 0
 
     def add(self, row: ResultRow) -> list[Any]:
-        """Return the row's cells at the positions of their columns, with None for the others."""
+        """Add a row's columns, and return its cells aligned to the union, with None in the gaps."""
         columns, cells = row
         if columns == self.columns:
             return cells
@@ -328,7 +335,8 @@ class ColumnUnion:
         return placed
 
     def _check_spellings(self, own: tuple[ResultColumn, ...]) -> None:
-        """Do what :func:`warn_of_spellings` does, for a row that has added columns."""
+        """Warn if a row's new columns are respellings of existing ones
+        (:func:`warn_of_spellings`)."""
         for column in self.columns[self._spelled :]:
             first = self._spellings.setdefault(_folded(column), column)
             if first != column and column in own and first not in own:
@@ -336,7 +344,9 @@ class ColumnUnion:
         self._spelled = len(self.columns)
 
     def selector(self, columns: Iterable[ResultColumn]) -> Callable[[list[Any]], list[Any]]:
-        """Return the function that gives the cells in these columns, of a row that :meth:`add` has
-        returned at any time."""
+        """Return a function that extracts the given columns from a row returned by :meth:`add`.
+
+        The function also accepts rows that were returned before the union grew.
+        """
         positions = [self._positions.get(column, len(self.columns)) for column in columns]
         return lambda row: [row[at] if at < len(row) else None for at in positions]

@@ -1,4 +1,4 @@
-"""Creates the compressors for files of results."""
+"""Creates the compressors for saved result files."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from map_reduce.errors import ConfigError
 from map_reduce.util import hints
 
 _GZIP_WBITS = 16 + 15
-"""The header of gzip, and the largest window."""
+"""The zlib ``wbits`` value for a gzip header (16) and the largest window (15)."""
 
 
 class Compressor(Protocol):
-    """Compresses data piece by piece."""
+    """The interface of an incremental compressor."""
 
     def compress(self, data: bytes, /) -> bytes: ...
 
@@ -20,8 +20,10 @@ class Compressor(Protocol):
 
 
 def make_compressor(packing: str) -> Compressor:
-    """Return a compressor for one of ``formats.COMPRESSIONS``. Raises ConfigError if it is not
-    installed."""
+    """Return a compressor for one of ``formats.COMPRESSIONS``.
+
+    Raise ConfigError if the required package is not installed.
+    """
     if packing == "gz":
         return _make_gzip_compressor()
     try:
@@ -35,10 +37,11 @@ def make_compressor(packing: str) -> Compressor:
 
 
 def _make_gzip_compressor() -> Compressor:
-    """Use isal if it is installed. ``docs/decisions/0001`` has the measurements."""
+    """Return a gzip compressor, from isal if possible. ``docs/decisions/0001`` has benchmarks."""
     try:
         from isal import isal_zlib
-    except ImportError:  # not available for all machines
+    except ImportError:
+        # isal is not available on every platform.
         import zlib
 
         return zlib.compressobj(wbits=_GZIP_WBITS)
@@ -46,7 +49,7 @@ def _make_gzip_compressor() -> Compressor:
 
 
 def import_gzip() -> Any:
-    """Return a module that reads gzip files. That of isal is three times as fast."""
+    """Return a module for reading gzip files, preferring isal's, which is three times as fast."""
     try:
         from isal import igzip
     except ImportError:
@@ -57,9 +60,10 @@ def import_gzip() -> Any:
 
 
 def import_zstd() -> Any:
-    """Return the module for Zstandard. Raises ImportError if there is none."""
+    """Return the Zstandard module. Raise ImportError if it is not installed."""
     try:
-        from compression import zstd as module  # type: ignore[import-not-found]  # Python 3.14
+        # Zstandard is part of the standard library since Python 3.14.
+        from compression import zstd as module  # type: ignore[import-not-found]
     except ImportError:
         from backports import zstd as module
     return module

@@ -1,4 +1,4 @@
-"""Joins cells to rows of CSV, and recognises text that is unsafe in a spreadsheet."""
+"""Formats CSV rows, and detects strings that a spreadsheet would evaluate as formulas."""
 
 from __future__ import annotations
 
@@ -6,34 +6,34 @@ import re
 from collections.abc import Callable, Sequence
 
 _FORMULA_STARTS = frozenset("=+-@\uff1d\uff0b\uff0d\uff20")
-"""A spreadsheet evaluates a cell that begins with one of these characters."""
+"""Leading characters that make a spreadsheet evaluate a cell as a formula."""
 
 _HARMLESS = r"[+-]|-[\d.,]+(?:[eE][+-]?\d+)?%?"
 
 SPREADSHEET_SEPARATORS = ";\t"
-"""In some countries, spreadsheets take these characters for the ends of columns."""
+"""Characters that spreadsheets treat as column separators in some locales."""
 
 
 def looks_like_formula(text: str) -> bool:
-    """Whether a spreadsheet could take the text for a formula."""
+    """Return whether a spreadsheet might interpret a string as a formula."""
     return text.lstrip()[:1] in _FORMULA_STARTS and not re.fullmatch(_HARMLESS, text)
 
 
 def protect_formula(text: str) -> str:
-    """Return the text in a form that a spreadsheet does not evaluate."""
+    """Prefix a string with an apostrophe if a spreadsheet might evaluate it as a formula."""
     return f"'{text}" if looks_like_formula(text) else text
 
 
 def csv_row_formatter(
     also_quoted: str = SPREADSHEET_SEPARATORS, *, quote_all: bool = False
 ) -> Callable[[Sequence[str | None]], str]:
-    """Return a function that writes cells as a row of CSV.
+    """Return a function that formats a sequence of cells as a CSV row.
 
-    The rows are those of the csv module, which takes many times as long for a long cell.
+    The output matches the csv module's, but long cells are formatted many times faster.
 
     Args:
-        also_quoted: a cell gets quotes for these characters, as for commas, quotes and line ends.
-        quote_all: give all cells quotes.
+        also_quoted: characters that force a cell to be quoted, besides commas, quotes and newlines.
+        quote_all: quote every cell.
     """
     signs = {*'"\r\n', *also_quoted} - {","}
     needs_quotes = re.compile("" if quote_all else f"[,{re.escape(''.join(signs))}]").search
@@ -42,7 +42,8 @@ def csv_row_formatter(
         texts = [cell or "" for cell in cells]
         row = ",".join(texts)
         if not row:
-            return '""\n' if cells else "\n"  # readers skip an empty line
+            # Quote a single empty cell, because readers skip blank lines.
+            return '""\n' if cells else "\n"
         if not quote_all and row.count(",") < len(cells):
             for sign in signs:
                 if sign in row:
@@ -51,7 +52,9 @@ def csv_row_formatter(
                 return row + "\n"
         for at, text in enumerate(texts):
             if needs_quotes(text):
-                doubled = str.replace(text, '"', '""')  # a subclass can escape, as Markup does
+                # Call str.replace directly, because a subclass such as Markup would escape the
+                # arguments.
+                doubled = str.replace(text, '"', '""')
                 texts[at] = f'"{doubled}"'
         return ",".join(texts) + "\n"
 

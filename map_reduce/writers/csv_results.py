@@ -1,8 +1,8 @@
-"""Encodes results and items for CSV, and keeps track of the columns of a job's rows.
+"""Encodes results and items as CSV, and tracks the columns of a job's rows.
 
 Whether a job's file gets a header, and which columns it has, is known only after all tasks have
-ended. So its rows are written as they come, and a :class:`FileColumns` notes what their cells
-mean. ``client/results/alignment.py`` uses that note.
+finished. Rows are therefore written immediately, and a :class:`FileColumns` records the columns of
+each row. ``client/results/alignment.py`` uses this information afterwards.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _READS_NUL = sys.version_info >= (3, 11)
 
 
 class _ShapedLine(str):
-    """The text of a row that is more than a single key and a single value."""
+    """A CSV line that also records its columns, for a result that is not just two scalars."""
 
     __slots__ = ("columns", "has_names")
 
@@ -51,10 +51,11 @@ class _ShapedLine(str):
 
 
 def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
-    """Return the function that replaces the cells of a list by texts. Nested values become JSON.
+    """Return a function that converts a list of cells to strings in place. Nested values become
+    JSON.
 
     Args:
-        raw: do not protect text that a spreadsheet could take for a formula.
+        raw: do not escape strings that a spreadsheet might interpret as formulas.
     """
     to_json = json_encoder()
 
@@ -81,7 +82,8 @@ def _refuse_nul(texts: list[str]) -> None:
 
 
 def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
-    """Return the function that writes a result as a row. ``raw``: see :func:`_cell_encoder`."""
+    """Return a function that encodes a result as a CSV row. For ``raw``, see
+    :func:`_cell_encoder`."""
     format_row, to_texts = csv_row_formatter(), _cell_encoder(raw=raw)
 
     def encode(key: Any, value: Any) -> str:
@@ -92,7 +94,8 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
             line = _ShapedLine(format_row(to_texts(cells)))
         except ENCODING_ERRORS as error:
             raise unwritable_error("a CSV row", key, value, str(error)) from error
-        line.columns = columns[:-1] if value is None else columns  # None fits all columns
+        # A None value is compatible with any value columns, so it claims none of its own.
+        line.columns = columns[:-1] if value is None else columns
         line.has_names = _calls_for_header(value) or _calls_for_header(key)
         return line
 
@@ -100,14 +103,21 @@ def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
 
 
 def _calls_for_header(value: Any) -> bool:
-    """A named tuple does not: like any tuple it is saved without one, and programs rely on that."""
+    """Return whether a value has named fields that require a CSV header.
+
+    Named tuples do not. Like other tuples, they are saved without a header, and programs rely on
+    that.
+    """
     if type(value) in _WITHOUT_NAMES or isinstance(value, tuple):
         return False
     return fields_of(value) is not None
 
 
 def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
-    """Return the function that converts an item to texts. ``raw``: see :func:`_cell_encoder`."""
+    """Return a function that converts a pipeline item to its columns and CSV cell strings.
+
+    For ``raw``, see :func:`_cell_encoder`.
+    """
     to_texts = _cell_encoder(raw=raw)
 
     def encode(item: Any) -> ResultRow:
@@ -123,13 +133,14 @@ def csv_item_encoder(*, raw: bool) -> Callable[[Any], ResultRow]:
 
 
 class FileColumns:
-    """The columns of each row of a file.
+    """A run-length encoded record of which columns each row of a CSV file has.
 
     Attributes:
-        has_names: whether a key or a value of an added row was a dict or a dataclass.
+        has_names: whether the key or value of any added row was a dict or a dataclass.
 
     Args:
-        runs: in turns, an index of ``layouts`` and the number of rows in a run that have it.
+        runs: a flat list that alternates between an index into ``layouts`` and the number of
+            consecutive rows with that layout.
     """
 
     def __init__(
@@ -141,30 +152,30 @@ class FileColumns:
 
     @property
     def layouts(self) -> list[tuple[ResultColumn, ...]]:
-        """The different lists of columns."""
+        """The distinct column layouts, in order of first appearance."""
         return [*self._numbers]
 
     def add(self, lines: Sequence[str]) -> None:
-        """Note more rows, as :func:`csv_result_encoder` has returned them."""
+        """Record the columns of more lines, which must come from :func:`csv_result_encoder`."""
         self.has_names |= any(map(getattr, lines, repeat("has_names"), repeat(False)))
         for layout, rows in groupby(map(getattr, lines, repeat("columns"), repeat(_SINGLE_CELLS))):
             self._runs.extend((self._numbers.setdefault(layout, len(self._numbers)), len([*rows])))
 
     def runs(self) -> Iterator[tuple[int, int]]:
-        """Return, for each run of rows in turn, its index of ``layouts`` and its length."""
+        """Iterate over the runs of rows, as pairs of an index into ``layouts`` and a row count."""
         return zip(self._runs[::2], self._runs[1::2], strict=True)
 
     def find_common(self) -> tuple[ResultColumn, ...]:
-        """Return the columns that describe all rows, of which some can end early; or none."""
+        """Return the widest layout if every other layout is a prefix of it, and otherwise ()."""
         widest = max(self.layouts, key=len, default=())
         return widest if all(widest[: len(other)] == other for other in self.layouts) else ()
 
     def encode(self) -> bytes:
-        """Return all this as one line."""
+        """Serialize the layouts and runs as one line of JSON."""
         return json.dumps([self.layouts, [*self._runs]]).encode() + b"\n"
 
     @classmethod
     def decode(cls, line: bytes) -> FileColumns:
-        """Read the line of :meth:`encode`."""
+        """Deserialize a line that :meth:`encode` produced."""
         layouts, runs = json.loads(line)
         return cls([tuple(map(tuple, layout)) for layout in layouts], runs)

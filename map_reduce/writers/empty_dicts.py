@@ -1,9 +1,9 @@
-"""Lets Parquet files hold columns in which no dict has a key.
+"""Lets Parquet files store columns in which every dict is empty.
 
-Parquet has no struct without fields. So in a file, such a struct gets a placeholder field without
-values. All code that reads the file back removes that field again.
+Parquet does not support structs without fields, so such a struct is saved with an all-null
+placeholder field. All code that reads the file back removes this field again.
 
-This module is imported only if there are tables to read or write.
+This module is imported only when tables are read or written.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import pyarrow as pa
 PLACEHOLDER = "__no_keys__"
 
 PLACEHOLDER_STRUCT = pa.struct([(PLACEHOLDER, pa.null())])
-"""This is a stored format."""
+"""The type that replaces an empty struct in Parquet files. It is stored, so it must not change."""
 
 EMPTY_STRUCT = pa.struct([])
 
 
 def with_placeholders(kind: Any) -> Any:
-    """Return the type that a column has in a file."""
+    """Replace the empty structs in an Arrow type with placeholders that Parquet can store."""
     return _replace(kind, EMPTY_STRUCT, PLACEHOLDER_STRUCT)
 
 
 def without_placeholders(kind: Any) -> Any:
-    """Return the type that a column of a file stands for."""
+    """Replace the placeholder structs in a file's Arrow type with the original empty structs."""
     return _replace(kind, PLACEHOLDER_STRUCT, EMPTY_STRUCT)
 
 

@@ -1,7 +1,7 @@
-"""Decides how many rows go into each file if ``save`` limits the rows or the bytes of its files.
+"""Decides how many rows to write to each file when ``save`` has a row or size limit.
 
-The size of a compressed file or a Parquet file is known only when it is complete. So a file is
-written with an estimated number of rows, and written again if it is too large or much too small.
+The size of a compressed or Parquet file is known only once it is complete. Each file is therefore
+written with an estimated number of rows, and rewritten if it is too large or much too small.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ from typing import NamedTuple
 from map_reduce.writers.formats import Header
 
 FULL_SHARE = 0.9
-"""A file is large enough if it has this share of the bytes that are allowed."""
+"""Fraction of the size limit at which a file counts as full."""
 
 TARGET_SHARE = 0.95
 
 ESTIMATES_MAX = 3
-"""After this many estimates, the number of rows is found by bisection."""
+"""Maximum number of extrapolated row counts to try before switching to bisection."""
 
 
 class FileLimits(NamedTuple):
-    """The most rows and bytes that a file may have. None means that there is no limit."""
+    """The maximum number of rows and bytes per file. None means unlimited."""
 
     rows: int | None = None
     size_bytes: int | None = None
 
     def is_within(self, other: FileLimits) -> bool:
-        """Whether files that keep these limits also keep the other ones."""
+        """Return whether every file that satisfies these limits also satisfies ``other``."""
         pairs = zip(self, other, strict=True)
         return all(most is None or (own is not None and own <= most) for own, most in pairs)
 
     def with_room_for(self, header: Header) -> FileLimits:
-        """Return the limits for CSV files that get this header after they are written."""
+        """Return limits that reserve space for a CSV header that will be added after writing."""
         if self.size_bytes is None or header is None or isinstance(header, bool):
             return self
         room = sum(len(ascii(name)) + 2 for name in header)  # with quotes and a separator
@@ -44,12 +44,14 @@ NO_LIMITS = FileLimits()
 
 
 def fill_file(write: Callable[[int], int], limits: FileLimits, available: int, guess: int) -> int:
-    """Write one file, and return its number of rows. It has at least one row, however large.
+    """Write one file that is nearly as large as the limits allow, and return its number of rows.
+
+    The file always gets at least one row, however large that row is.
 
     Args:
-        write: writes the file anew with this number of rows, and returns its size in bytes.
-        available: how many rows are left.
-        guess: how many rows will probably fill the file.
+        write: rewrites the file with the given number of rows, and returns its size in bytes.
+        available: the number of rows that remain to be written.
+        guess: an estimate of how many rows will fill the file.
     """
     most = min(available, limits.rows or available)
     limit = limits.size_bytes

@@ -1,15 +1,15 @@
-"""The table of the formats in which results can be saved.
+"""The registry of file formats in which results can be saved.
 
-An *encoder* converts one result, or one item of a pipeline, and raises OutputError if the format
-cannot hold it. The *file kind* says what happens to the encoded values:
+An *encoder* converts one job result or one pipeline item, and raises OutputError if the format
+cannot represent it. The *file kind* determines what happens to the encoded values::
 
-    text      They are the file: each is a str with its line end, or bytes without one.
-    csv       They are rows. All files get the same columns and a header, if they are to have one.
-    parquet   They are cells. A file is written when the types of its columns are known.
-    pickle    There are none: the script pickles many results at once.
+    text      They are written directly. Each is a str with a newline, or bytes without one.
+    csv       They are rows. All files get the same columns, and a header if one is wanted.
+    parquet   They are cells. A file is written once the types of its columns are known.
+    pickle    There is no encoder. The script pickles many results together.
 
-Tasks and the script use the same writer for a file kind. So a new format of text needs only its
-encoders, its row, and its name in ``OutputPart``.
+Tasks and the script use the same writer for each file kind. A new text format therefore needs only
+its encoders, an entry in :data:`FORMATS`, and its name in ``OutputPart``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from map_reduce.writers import text
 from map_reduce.writers.compressors import make_compressor
 
 Header = bool | Sequence[str] | None
-"""Whether CSV files begin with a row of names, or these names; None leaves it to the results."""
+"""A CSV ``header`` option: a bool, a list of column names, or None to decide from the results."""
 
 FileKind = Literal["text", "csv", "parquet", "pickle"]
 ResultEncoder = Callable[[Any, Any], Any]
@@ -34,13 +34,14 @@ ItemEncoder = Callable[[Any], Any]
 
 
 class FileFormat(NamedTuple):
-    """A row of :data:`FORMATS`.
+    """The properties of an output format, as an entry in :data:`FORMATS`.
 
     Attributes:
-        encoders: makes the encoders for a key with its value, and for an item. It imports what
-            they need, since few runs need it. None if tasks cannot write the format.
-        takes_only_lines: whether an item has to be a text or a number.
-        package: a module that has to be installed.
+        encoders: creates the encoder for key-value results and the encoder for items. It imports
+            their dependencies lazily, since most runs do not need them. None if tasks cannot write
+            the format.
+        takes_only_lines: whether every item must be a string or a number.
+        package: the name of a module that must be installed.
     """
 
     suffix: str
@@ -82,32 +83,34 @@ FORMATS = {
 }
 
 TASK_FORMATS = tuple(name for name, row in FORMATS.items() if row.encoders)
-"""The formats that tasks can write, and so those of ``save_as`` and of pipelines."""
+"""The formats that tasks can write, which are the formats available to ``save_as`` and pipelines.
+"""
 
 COMPRESSIONS = ("gz", "zst")
-"""Suffixes for compressed formats, as in ``csv.gz``."""
+"""The suffixes of compressed formats, as in ``csv.gz``."""
 
 
 def look_up_format(format: str) -> FileFormat:
-    """Return the row of a format, compressed or not."""
+    """Return the :data:`FORMATS` entry for a format name, ignoring any compression suffix."""
     return FORMATS[split_format(format)[0]]
 
 
 def can_join_exactly(format: str) -> bool:
-    """Whether joining files in this format gives exactly the bytes that one task would write.
+    """Return whether joining files in this format gives the same bytes as writing a single file.
 
-    The pages of Parquet and the output of isal depend on how many rows were written at a time.
+    Parquet pages and isal's gzip output depend on how many rows were written at a time.
     """
     return format != "parquet" and split_format(format)[1] != "gz"
 
 
 def file_ending(format: str) -> str:
-    """Return the ending of files in this format, such as ``txt.gz``."""
+    """Return the file extension for a format, such as ``txt.gz``."""
     return ".".join(filter(None, (look_up_format(format).suffix, split_format(format)[1])))
 
 
 def format_by_ending(path: str | os.PathLike[str]) -> str:
-    """Return the format that a name such as ``totals.csv.gz`` asks for, or ""."""
+    """Return the format implied by a file name such as ``totals.csv.gz``, or "" if there is
+    none."""
     endings = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
     packing = f".{endings.pop()}" if endings and endings[-1] in COMPRESSIONS else ""
     ending = endings[-1] if endings else ""
@@ -116,14 +119,14 @@ def format_by_ending(path: str | os.PathLike[str]) -> str:
 
 
 def result_encoder(format: str) -> ResultEncoder:
-    """Return the encoder for a job's results, in one of :data:`TASK_FORMATS`."""
+    """Return the encoder for a job's results. ``format`` must be one of :data:`TASK_FORMATS`."""
     return _make_encoders(format)[0]
 
 
 def item_encoder(format: str) -> ItemEncoder:
-    """Return the encoder for a pipeline's items, in one of :data:`TASK_FORMATS`.
+    """Return the encoder for a pipeline's items. ``format`` must be one of :data:`TASK_FORMATS`.
 
-    It returns copies, so later changes to an item do not reach the file.
+    The encoder returns copies, so modifying an item afterwards does not affect the file.
     """
     return _make_encoders(format)[1]
 
@@ -135,12 +138,12 @@ def _make_encoders(format: str) -> tuple[ResultEncoder, ItemEncoder]:
 
 
 def as_item_format(format: str) -> str:
-    """Return the format under which files of items are stored: for them, "text" is "lines"."""
+    """Return the format name stored for files of pipeline items, for which "text" means "lines"."""
     return "lines" + format[4:] if split_format(format)[0] == "text" else format
 
 
 def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None:
-    """Raise ConfigError if this is not one of these formats, compressed or not."""
+    """Raise ConfigError unless ``format`` is an allowed format or a compressed variant of one."""
     base, dot, packing = str(format).partition(".")
     if base not in allowed or (dot and packing not in COMPRESSIONS):
         hint = did_you_mean(base, allowed) if base not in allowed else ""
@@ -157,14 +160,15 @@ def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None
             )
         make_compressor(packing)
     if row.package:
-        from importlib.util import find_spec  # late: few jobs need it
+        # Imported lazily, because few jobs need it.
+        from importlib.util import find_spec
 
         if find_spec(row.package) is None:
             raise ConfigError(f"to save {base.title()} files, {hints.install(row.package)}")
 
 
 def check_header(header: Header, format: str) -> None:
-    """Raise ConfigError if this is no header, or if files of this format cannot have one."""
+    """Raise ConfigError if ``header`` is invalid, or if the format does not support headers."""
     if header is None or header is False:
         return
     if header is not True:
@@ -183,10 +187,10 @@ def check_header(header: Header, format: str) -> None:
 
 
 def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Sequence[str] | None:
-    """Return the first row of files whose columns have these names, or None if they get none.
+    """Return the header row for files with the columns ``names``, or None for no header.
 
     Raises:
-        ConfigError: ``header`` has another number of names.
+        ConfigError: ``header`` has a different number of names.
     """
     if header is None or isinstance(header, bool):
         return None if header is False else names
@@ -200,6 +204,7 @@ def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Se
 
 
 def split_format(format: str) -> tuple[str, str]:
-    """Return one of :data:`FORMATS`, and one of :data:`COMPRESSIONS` or ""."""
+    """Split a name such as ``csv.gz`` into its base format and its compression, which can be
+    empty."""
     base, _, packing = format.partition(".")
     return base, packing

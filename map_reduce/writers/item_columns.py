@@ -1,16 +1,16 @@
-"""Divides a batch of items into columns, so that a worker does it in place of the script.
+"""Converts a batch of items to columns in a worker, so that the script does not have to.
 
-The *shape* of an item is all that it has besides its cells. Items of one shape have the same
-columns, so ``columns.py`` splits only one item for each shape, whose cells are whole columns::
+An item's *shape* is its structure without its cell values. Items with the same shape have the same
+columns, so ``columns.py`` has to split only one item per shape, whose cells are entire columns::
 
     ("a", {"n": 1})     shape    (tuple, _CELL, (dict, "n"))
     ("b", {"n": 2})     split    (<"a", "b">, {"n": <1, 2>})
 
-Nothing is lost, and nothing is decided here. Only the script sees all rows, so it chooses the names
-and types, warns, and raises errors. A batch stays a list of items unless it is plain data, since
-pickling anything else can run code of the user.
+The conversion is lossless, and makes no decisions. Only the script sees all rows, so it chooses the
+column names and types, issues warnings, and raises errors. Only batches of plain data are
+converted, because pickling anything else can run user code.
 
-Stored pickles name :func:`unpack_columns`.
+Stored pickles refer to :func:`unpack_columns` by name.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from map_reduce.writers.packed_cells import Cells, pack_cells
 from map_reduce.writers.values import is_number_or_vector
 
 ROWS_PER_SHAPE_MIN = 16
-"""With fewer, the script needs more time for the columns than for the rows."""
+"""Minimum mean number of rows per shape. Below this, the script handles rows faster than columns.
+"""
 
 _PLAIN = SCALARS | {Decimal, UUID, date, datetime, time, timedelta}
 
@@ -47,23 +48,29 @@ _HOOKS = frozenset(
         *("slots", "getattr", "getattribute", "iter"),
     )
 )
-"""With one of these, the copy of a dataclass can show other fields than its ``vars``."""
+"""Special methods that can make an unpickled dataclass show fields that differ from its ``vars``.
+"""
 
 Shape = Any
-"""None, ``_CELL``, or a class with the names of its fields or with the shapes of its elements."""
+"""The structure of an item without its cell values.
+
+It is None, ``_CELL``, or a tuple of a class followed by its field names or its elements' shapes.
+"""
 
 _CELL = "cell"
 
 
 @dataclasses.dataclass(frozen=True)
 class ItemColumns:
-    """A batch of items as columns. Its pickle gives the list of the items to any reader that does
-    not replace :func:`unpack_columns` with this class.
+    """A batch of items in columnar form.
+
+    Its pickle loads as the original list of items, unless the reader substitutes this class for
+    :func:`unpack_columns`.
 
     Attributes:
-        shapes: in the order of their first items, each with the columns that have its cells.
+        shapes: each shape and the columns that hold its cells, in order of first appearance.
         layouts: all columns of each shape, including those that it leaves empty.
-        shape_numbers: for each item.
+        shape_numbers: each item's index into ``shapes``.
     """
 
     shapes: list[tuple[Shape, list[ResultColumn]]]
@@ -79,24 +86,26 @@ class ItemColumns:
 
 
 class _WholeColumn:
-    """Stands for one cell of all items of a shape."""
+    """A placeholder for one cell of a shape, which holds that cell's value from every item."""
 
     def __init__(self, cells: list[Any]) -> None:
         self.cells = cells
 
 
 class _NotPackable(Exception):
-    """The items have to stay as they are."""
+    """Raised if a batch cannot be converted to columns, and must remain a list of items."""
 
 
 def pack_columns(items: list[Any]) -> ItemColumns | None:
-    """Return the items as columns; None if they are too few, too different, or not plain."""
+    """Convert items to columns, or return None if they are too few, too varied or not plain
+    data."""
     if len(items) < ROWS_PER_SHAPE_MIN:
         return None
     try:
         return _pack(items)
     except (_NotPackable, OutputError, RecursionError):
-        return None  # if something is wrong with an item, the script explains it
+        # If an item is invalid, the script reports the error when it processes the items.
+        return None
 
 
 def _pack(items: list[Any]) -> ItemColumns:
@@ -137,7 +146,8 @@ def _find_shape(value: Any, is_item: bool = True) -> Shape:
         return (dict, *value)
     if kind in _PLAIN:
         return None if value is None else _CELL
-    if kind is tuple and len(value) == 2:  # only a pair can have rows in it
+    # Recurse only into pairs, because no other tuple can contain rows.
+    if kind is tuple and len(value) == 2:
         return tuple, _find_shape(value[0], False), _find_shape(value[1], False)
     if kind is tuple or (kind is list and is_item):
         return (kind,) + (_CELL,) * len(value)
@@ -146,7 +156,7 @@ def _find_shape(value: Any, is_item: bool = True) -> Shape:
 
 @lru_cache(maxsize=256)
 def _shape_of_class(kind: Any) -> Shape:
-    """Return the shape of a named tuple or a plain dataclass, and ``_CELL`` for other classes."""
+    """Return the shape of a named tuple or plain dataclass, or ``_CELL`` for any other class."""
     if kind in copyreg.dispatch_table:
         return _CELL
     if kind.__bases__ == (tuple,) and {"_fields", "_field_defaults"} <= vars(kind).keys():
@@ -161,7 +171,8 @@ def _shape_of_class(kind: Any) -> Shape:
 
 
 def _transpose(shape: Shape, values: list[Any]) -> Any:
-    """Return one value with the columns of these, and a :class:`_WholeColumn` for each cell."""
+    """Merge values of the same shape into one value whose cells are :class:`_WholeColumn`
+    objects."""
     if shape is None:
         return None
     if shape == _CELL:
@@ -175,7 +186,8 @@ def _transpose(shape: Shape, values: list[Any]) -> Any:
         values = [*map(vars, values)]
         if {*map(frozenset, values)} != {frozenset(parts)}:
             raise _NotPackable
-    if not kinds_of([*chain.from_iterable(values)]) <= {str}:  # 1 equals True, but is another name
+    # Require string keys: 1 and True are equal as dict keys, but give different column names.
+    if not kinds_of([*chain.from_iterable(values)]) <= {str}:
         raise _NotPackable
     return {name: _WholeColumn(_pick(name, values)) for name in parts}
 
@@ -185,7 +197,8 @@ def _pick(key: int | str, values: list[Any]) -> list[Any]:
 
 
 def _are_plain(cells: list[Any]) -> bool:
-    """Whether all cells are single values of well-known types, or flat collections of such."""
+    """Return whether all cells are scalars of well-known types, or flat collections of such
+    scalars."""
     for kind in kinds_of(cells) - _PLAIN:
         own: list[Any] = [cell for cell in cells if type(cell) is kind]
         if kind in (list, tuple, dict):
@@ -198,7 +211,7 @@ def _are_plain(cells: list[Any]) -> bool:
 
 
 def unpack_columns(*fields: Any) -> list[Any]:
-    """Return the items that :func:`pack_columns` received, from the fields of its result."""
+    """Rebuild the original items from the fields of an :class:`ItemColumns`."""
     packed = ItemColumns(*fields)
     cells = {column: [*own] for column, own in packed.cells.items()}
     shapes = (packed.shapes[number] for number in packed.shape_numbers)
@@ -209,7 +222,7 @@ def unpack_columns(*fields: Any) -> list[Any]:
 
 
 def _fill(shape: Shape, cells: Iterator[Any]) -> Any:
-    """Return a value of this shape, with the next cells."""
+    """Build a value with the given shape, consuming its cells from an iterator."""
     if shape is None:
         return None
     if shape == _CELL:
@@ -220,6 +233,7 @@ def _fill(shape: Shape, cells: Iterator[Any]) -> Any:
     fields = {name: next(cells) for name in parts}
     if kind is dict or issubclass(kind, tuple):
         return kind(**fields)
-    value = object.__new__(kind)  # as pickle does, which calls no __post_init__ either
+    # Bypass __init__ and __post_init__, as pickle does.
+    value = object.__new__(kind)
     vars(value).update(fields)
     return value

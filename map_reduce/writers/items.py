@@ -1,4 +1,4 @@
-"""Converts the items of a pipeline to tables. ``columns.py`` says which columns they have."""
+"""Converts pipeline items to Arrow tables, with the columns that ``columns.py`` defines."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ _TABLE_SCALARS = frozenset((str, float, bool, bytes, date, datetime, timedelta, 
 _IMMUTABLE = _TABLE_SCALARS | {int, Decimal}
 
 _DIGITS_MAX = 76
-"""The precision of Arrow's widest decimals."""
+"""The precision of Arrow's widest decimal type."""
 
 
 def item_to_table_row(item: Any) -> ResultRow:
-    """Return an item as cells for a table, after checking that a column can hold each."""
+    """Split an item into table cells, and check that an Arrow column can hold each cell."""
     row = split_item(item)
     # Most rows have only scalars, which need neither a copy nor a check.
     if compiled is not None and compiled.are_scalars(row[1]):
@@ -59,19 +59,22 @@ def item_to_table_row(item: Any) -> ResultRow:
 
 
 def _always_fits(cell: Any) -> bool:
-    """Whether a copied cell needs no trial with pyarrow, which is slow."""
-    if type(cell) is Decimal:  # it needs at most its written digits, and the zeros of its exponent
+    """Return whether a copied cell is certain to fit Arrow, so that a slow trial can be skipped."""
+    # The precision that a Decimal needs is at most its written digits plus the zeros that its
+    # exponent implies.
+    if type(cell) is Decimal:
         return cell.is_finite() and len(str(cell)) + abs(cell.adjusted()) <= _DIGITS_MAX
     return type(cell) in _TABLE_SCALARS or _fits_nested(cell) or is_number_or_vector(cell)
 
 
 def _fits_nested(value: Any) -> bool:
-    """Whether a value is certain to fit even inside a list or a dict."""
+    """Return whether a value is certain to fit an Arrow type, even inside a list or dict."""
     kind = type(value)
     if kind is int:
         return bool(value.bit_length() < 64)
     if kind is str:
-        return bool(value.isascii() or value.isprintable())  # half a surrogate pair is neither
+        # This rules out lone surrogates, which are neither ASCII nor printable.
+        return bool(value.isascii() or value.isprintable())
     if kind is dict:
         return all(
             type(key) is str and _fits_nested(key) and _fits_nested(item)
@@ -102,7 +105,7 @@ def _copy_cells(row: ResultRow, item: Any) -> ResultRow:
 
 
 def _copy_cell(cell: Any) -> Any:
-    """Copy what can change, and make dicts of all values with fields."""
+    """Copy the mutable parts of a cell, and convert all values with named fields to dicts."""
     if type(cell) in _IMMUTABLE:
         return cell
     if isinstance(cell, enum.Enum):
@@ -124,14 +127,16 @@ def _copy_cell(cell: Any) -> Any:
 def items_to_table(
     items: Iterable[Any], names: Sequence[str] | None = None, types: TableTypes = BY_VALUES
 ) -> Any:
-    """Return a :class:`pyarrow.Table` with a row for each item, and those of ``ArrowRows``.
+    """Return a :class:`pyarrow.Table` with one row per item, expanding ``ArrowRows`` into their
+    rows.
 
     Args:
-        names: new names for all columns. Without items, they replace the known columns.
+        names: replacement names for all columns. If there are no items, these replace the schema's
+            columns.
 
     Raises:
         ConfigError: the number of names is wrong, or pyarrow is not installed.
-        OutputError: the values of a column have no common type; the message shows the row.
+        OutputError: a column's values have no common type. The message shows the offending row.
     """
     union = ColumnUnion()
     added: list[Any] = [
@@ -142,16 +147,18 @@ def items_to_table(
         union = ColumnUnion(columns_of_schema(types.schema))
     if ArrowRows not in map(type, added):
         return rows_to_table(added, union, names, types)
-    from map_reduce.writers.parquet import concat_tables  # late: only frames need it
+    # Imported lazily, because only data frames need it.
+    from map_reduce.writers.parquet import concat_tables
 
     table = concat_tables([*to_tables(added, union, types)])
     if names is None:
         return table
-    return table.rename_columns(rows_to_table([], union, names).column_names)  # checks the names
+    # Building an empty table validates the names.
+    return table.rename_columns(rows_to_table([], union, names).column_names)
 
 
 def batches_to_table(batches: Sequence[Any], names: Sequence[str] | None, types: TableTypes) -> Any:
-    """Do what :func:`items_to_table` does for lists of items, and for :class:`ItemColumns`."""
+    """Like :func:`items_to_table`, but for batches that are lists or :class:`ItemColumns`."""
     if ItemColumns not in map(type, batches):
         return items_to_table(chain.from_iterable(batches), names, types)
     union = ColumnUnion()
@@ -166,7 +173,7 @@ def batches_to_table(batches: Sequence[Any], names: Sequence[str] | None, types:
 def _to_pieces(
     batches: Sequence[Any], union: ColumnUnion
 ) -> Iterator[tuple[int, dict[ResultColumn, Cells]]]:
-    """Add batches to ``union``, and yield runs of their rows: how many, and their columns."""
+    """Add the batches' columns to ``union``, and yield chunks as (row count, cells by column)."""
     for kind, run in groupby(batches, type):
         if kind is ItemColumns:
             for batch in run:
@@ -179,7 +186,8 @@ def _to_pieces(
 
 
 def to_tables(added: Iterable[Any], union: ColumnUnion, types: TableTypes) -> Iterator[Any]:
-    """Yield tables with all columns of ``union``, and the rows that were added to it, in order."""
+    """Yield the rows that were added to ``union``, in order, as tables that have all its
+    columns."""
     for kind, run in groupby(added, type):
         if kind is ArrowRows:
             yield from (with_all_columns(rows.table, union, types) for rows in run)
@@ -193,8 +201,10 @@ def rows_to_table(
     names: Sequence[str] | None = None,
     types: TableTypes = BY_VALUES,
 ) -> Any:
-    """Return a table of rows that were added to ``union``, with all its columns. ``names`` and
-    errors are as for :func:`items_to_table`."""
+    """Convert rows that were added to ``union`` to a table with all of the union's columns.
+
+    ``names`` and errors are as for :func:`items_to_table`.
+    """
     named = name_columns(union.columns, PIPELINE)
     columns: dict[str, Sequence[Any]]
     if rows:
@@ -210,7 +220,7 @@ def rows_to_table(
 def _columns_to_table(
     columns: dict[str, Sequence[Any]], names: Sequence[str] | None, types: TableTypes
 ) -> Any:
-    """Return a table of the columns of items. See :func:`items_to_table`."""
+    """Build a table from the columns of pipeline items. See :func:`items_to_table`."""
 
     def row_error(row: int, reason: str) -> OutputError:
         cells = {

@@ -1,10 +1,10 @@
-"""Packs cells of one simple type into the buffers that Arrow has for them.
+"""Packs cells of a single simple type into buffers with Arrow's memory layout.
 
-Packing and unpacking need no pyarrow: a node can lack it, and importing it takes a worker longer
-than many tasks do. Only types whose values all get the same type of Arrow are packed, so the cells
-of one task cannot change what those of another become.
+Packing and unpacking do not use pyarrow. It might not be installed on a node, and importing it
+takes longer than many tasks do. A Python type is packed only if all of its values map to the same
+Arrow type, so that one task's cells cannot affect the type of another task's cells.
 
-Stored pickles name :class:`PackedCells`.
+Stored pickles refer to :class:`PackedCells` by name.
 """
 
 from __future__ import annotations
@@ -21,11 +21,19 @@ from map_reduce.util.native import kinds_of
 from map_reduce.writers.arrow_table import require_pyarrow
 
 CHARACTERS_MAX = 16 << 20
-"""Rows with more text usually share it. A pickle has it once, but a buffer for each row."""
+"""Maximum total length of the strings in a packed column.
+
+Rows with more text than this usually share their strings. A pickle stores a shared string once,
+whereas a buffer would repeat it for every row.
+"""
 
 
 class _Encoding(NamedTuple):
-    """How a type is packed. ``zero`` fills gaps, and a time is the number of units since then."""
+    """How the values of one Python type are stored in a buffer.
+
+    ``zero`` is the filler for None. A date or datetime is stored as the number of ``unit``
+    intervals since ``zero``.
+    """
 
     arrow_type: str
     typecode: str
@@ -47,11 +55,11 @@ _BINARY_DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 @dataclass(frozen=True)
 class PackedCells:
-    """Cells that have one type, or are None. Iterating gives the original cells.
+    """Nullable cells of a single type, stored in flat buffers. Iterating yields the original cells.
 
     Attributes:
-        numbers: one for each cell; for texts, their borders in ``text``.
-        present: a byte for each cell, which is 0 for None; empty if no cell is None.
+        numbers: one number per cell. For strings, these are the boundary offsets in ``text``.
+        present: one byte per cell, which is 0 for None. Empty if no cell is None.
     """
 
     kind: type
@@ -76,7 +84,7 @@ class PackedCells:
         return (cell if flag else None for cell, flag in zip(cells, self.present, strict=True))
 
     def to_arrow(self) -> Any:
-        """Return the array that pyarrow would make of the cells."""
+        """Return the same Arrow array that pyarrow would build from the original cells."""
         pa = require_pyarrow()
         validity = pa.py_buffer(_to_bits(self.present)) if self.present else None
         values = _to_bits(bytes(self.numbers)) if self.kind is bool else self.numbers
@@ -86,11 +94,11 @@ class PackedCells:
 
 
 Cells = PackedCells | list[Any]
-"""A piece of a column."""
+"""A chunk of a column, either in buffers or as a plain list."""
 
 
 def pack_cells(cells: list[Any]) -> Cells:
-    """Return the cells packed, or as they are if packing would lose anything."""
+    """Store cells in flat buffers, or return the list unchanged if that would lose information."""
     kinds = kinds_of(cells)
     kind, *others = kinds - {NoneType} or {NoneType}
     if others or kind not in _ENCODINGS:
@@ -112,12 +120,14 @@ def pack_cells(cells: list[Any]) -> Cells:
             return PackedCells(kind, borders, present, b"".join(texts))
         numbers = [(value - zero) // unit for value in values] if unit else values
         return PackedCells(kind, array(typecode, numbers), present)
-    except (OverflowError, UnicodeEncodeError):  # a huge int, or half of a character
+    except (OverflowError, UnicodeEncodeError):
+        # An int exceeds 64 bits, or a string contains a lone surrogate.
         return cells
 
 
 def join_cells(pieces: Sequence[Cells]) -> Any:
-    """Return a whole column: in Arrow's form if the pieces agree on its type, otherwise a list."""
+    """Concatenate a column's chunks into an Arrow array if their types agree, or else into a
+    list."""
     pa = require_pyarrow()
     kinds = {piece.kind for piece in pieces if isinstance(piece, PackedCells)}
     lists = (piece for piece in pieces if isinstance(piece, list))
@@ -128,10 +138,11 @@ def join_cells(pieces: Sequence[Cells]) -> Any:
         pa.nulls(len(piece), kind) if isinstance(piece, list) else piece.to_arrow()
         for piece in pieces
     ]
-    # The chunks must not show the tasks. Only a table can combine more than 2 GiB of text.
+    # Combine the chunks, so that the result does not depend on task boundaries. This goes through a
+    # table, because only a table can combine more than 2 GiB of strings.
     return pa.table({"": pa.chunked_array(chunks)}).combine_chunks().column(0)
 
 
 def _to_bits(flags: bytes) -> bytes:
-    """Return a bitmap of Arrow for bytes that are 0 or 1."""
+    """Convert bytes that are each 0 or 1 to an Arrow bitmap."""
     return int(flags.translate(_BINARY_DIGITS)[::-1], 2).to_bytes((len(flags) + 7) // 8, "little")

@@ -1,4 +1,4 @@
-"""Converts a table of Arrow to a data frame of pandas without changing a value."""
+"""Converts an Arrow table to a pandas DataFrame without altering any value."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ _WHOLE_FLOATS = 1 << 53
 
 
 def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
-    """Return a table as a data frame, with pyarrow's usual types wherever these are exact.
+    """Convert an Arrow table to a DataFrame, using pyarrow's default dtypes wherever they are
+    exact.
 
     Args:
-        keeps_ints: ints beside missing values do not become floats, even if these would be equal.
+        keeps_ints: never convert an int column with nulls to floats, even if the floats would be
+            exact.
     """
     import pandas
 
@@ -39,25 +41,28 @@ def _is_exact_in_pandas(array: Any, keeps_ints: bool) -> bool:
     is_nested = types.is_nested(array.type)
     for leaf in _leaves(array):
         kind = leaf.type
-        if isinstance(kind, pa.BaseExtensionType):  # a UUID would be bytes
+        # An extension type would be lost. For example, a UUID would become bytes.
+        if isinstance(kind, pa.BaseExtensionType):
             return False
         if types.is_integer(kind) and leaf.null_count and (keeps_ints or not _fits_floats(leaf)):
             return False
         is_time = types.is_timestamp(kind) or types.is_duration(kind)
         if is_nested and is_time and (kind.unit == "ns" or getattr(kind, "tz", None)):
-            return False  # it would be an int, or lose its zone
+            # A nested time would become an int, or lose its time zone.
+            return False
     return True
 
 
 def _leaves(array: Any) -> Iterator[Any]:
-    """Yield the arrays of single values inside lists and structs."""
+    """Yield the scalar arrays that are nested inside an array of lists, structs or maps."""
     if types.is_struct(array.type):
         for child in array.flatten():
             yield from _leaves(child)
     elif types.is_map(array.type):
         yield from _leaves(array.keys)
         yield from _leaves(array.items)
-    elif hasattr(array.type, "value_field"):  # any list
+    elif hasattr(array.type, "value_field"):
+        # Every kind of list type has a value_field.
         yield from _leaves(array.flatten())
     else:
         yield array

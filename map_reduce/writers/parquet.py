@@ -1,9 +1,9 @@
 """Writes results as Parquet files.
 
-The type of a column is only known after all results were read. So a file is written with the
-columns of its first results, and written again if later results have other columns. In the end
-all files of a folder get the same columns, as readers expect, and the same notes of their own types
-(``type_metadata.py``).
+A column's type is known only after all results have been read. A file is therefore written with the
+schema of its first results, and rewritten if later results have a different schema. Finally, all
+files in a folder are given the same schema, as readers expect, and the same metadata about their
+values' original types (``type_metadata.py``).
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from map_reduce.system.files import delete_file, replace_file
 from map_reduce.writers.arrow_table import array_of_cells, build_table, require_pyarrow
 
 GROUP_ROWS_MIN = 1 << 17
-"""Rows in a group, which are read together, if the file has enough."""
+"""Number of rows at which a Parquet row group is full. Readers load a row group as a unit."""
 
 GROUP_BYTES = 32 << 20
-"""A group also ends when its values need this much memory, since it is held as a whole."""
+"""In-memory size at which a row group is also full, because the whole group is held in memory."""
 
 DISTINCT_SHARE_MAX = 0.9
-"""A column gets no dictionary if this share of the values in a group are different."""
+"""Fraction of distinct values in a row group at which a column is not dictionary-encoded."""
 
 
 def write_parquet(
     path: Path, tables: Callable[[], Iterable[Any]], metadata: dict[bytes, bytes] | None = None
 ) -> None:
-    """Write a file of results.
+    """Write results to a Parquet file.
 
     Args:
-        tables: returns the results as tables, some rows at a time; can be called several times.
+        tables: returns the results as a series of Arrow tables. It can be called more than once.
 
     Raises:
-        OutputError: the results have no common columns.
+        OutputError: the results have no common schema.
         OSError: the file cannot be written.
     """
     require_pyarrow()
@@ -70,12 +70,12 @@ def align_schemas(
     order: Sequence[str] = (),
     fetch: Callable[[Path], object] = bool,
 ) -> None:
-    """Give all these files the same columns. Raises as :func:`write_parquet`.
+    """Rewrite Parquet files so that they share one schema. Errors are as for :func:`write_parquet`.
 
     Args:
-        names: for each file, new names for its columns; None leaves a column out.
-        order: all names, in the order that the columns should have.
-        fetch: is called before the rows of a file are read. Until then, its footer is enough.
+        names: the new column names for each file, with None for a column to drop.
+        order: all column names, in the desired order.
+        fetch: called before a file's rows are read. Until then, only its footer has to be present.
     """
     pa = require_pyarrow()
     from pyarrow import parquet
@@ -111,13 +111,16 @@ def align_schemas(
 
 
 def _empty_table(schema: Any) -> Any:
-    """Unlike ``schema.empty_table()``, this does not import pandas."""
+    """Return an empty table. Unlike ``schema.empty_table()``, this does not import pandas."""
     return require_pyarrow().Table.from_batches([], schema)
 
 
 def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
-    """Give a file these columns, if it has others. Its own types can only become wider. See
-    :func:`align_schemas`."""
+    """Rewrite a Parquet file with the given schema, unless it already matches.
+
+    The original types in its metadata can only become wider. See :func:`align_schemas` for
+    ``fetch``.
+    """
     from map_reduce.writers.type_metadata import OwnTypes, are_read_alike
 
     written = read_schema(path)
@@ -128,7 +131,7 @@ def cast_file(path: Path, schema: Any, fetch: Callable[[Path], object]) -> None:
 
 
 def _rewrite(path: Path, schema: Any, convert: Callable[[Any], Any]) -> None:
-    """Replace a file with one that has these columns, and the same metadata."""
+    """Replace a Parquet file with a copy that has the given schema and the same file metadata."""
     from pyarrow import parquet
 
     temporary = path.with_name(f".{path.name}.parquet.unfinished")
@@ -141,10 +144,11 @@ def _rewrite(path: Path, schema: Any, convert: Callable[[Any], Any]) -> None:
 
 
 def join_parquet(paths: Sequence[Path], joined: Path) -> None:
-    """Write the rows of files with equal columns into one. Raises OSError."""
+    """Concatenate Parquet files that have the same schema. Raise OSError on failure."""
 
     def tables() -> Iterable[Any]:
-        yield _empty_table(read_schema(paths[0]))  # the files can have no rows
+        # Start with an empty table, so that the schema is preserved even if the files have no rows.
+        yield _empty_table(read_schema(paths[0]))
         for path in paths:
             yield from read_tables(path)
 
@@ -152,7 +156,10 @@ def join_parquet(paths: Sequence[Path], joined: Path) -> None:
 
 
 def concat_tables(tables: Sequence[Any]) -> Any:
-    """Join tables with the same names. Raises OutputError if a column has no common type."""
+    """Concatenate tables that have the same column names, unifying their types.
+
+    Raise OutputError if a column has no common type.
+    """
     if len({table.schema for table in tables}) > 1:
         schema = unify_schemas(_list_deciding_schemas(tables), lambda: tables)
         tables = [_cast_table(table, schema) for table in tables]
@@ -160,7 +167,10 @@ def concat_tables(tables: Sequence[Any]) -> Any:
 
 
 def _list_deciding_schemas(tables: Sequence[Any]) -> set[Any]:
-    """Return the schemas, in which Decimals without values add no places to those with values."""
+    """Return the tables' schemas for unification, ignoring the types of all-null decimal columns.
+
+    Otherwise such a column would increase the scale of the tables that do have values in it.
+    """
     pa = require_pyarrow()
     from map_reduce.writers.column_types import EMPTY_DECIMALS
 
@@ -176,7 +186,7 @@ def _list_deciding_schemas(tables: Sequence[Any]) -> set[Any]:
 
 
 def read_schema(path: Path) -> Any:
-    """Return the columns of a file as they were given to :func:`write_parquet`."""
+    """Return a Parquet file's schema as it was passed to :func:`write_parquet`."""
     from pyarrow import parquet
 
     return _without_placeholders(parquet.read_schema(path))
@@ -190,9 +200,10 @@ def _without_placeholders(schema: Any) -> Any:
 
 
 def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[Any]:
-    """Yield the rows of a file, some at a time. ``fetch``: see :func:`align_schemas`.
+    """Yield a Parquet file's row groups as tables. See :func:`align_schemas` for ``fetch``.
 
-    The file is closed in between: a caller that fails deletes it, and Windows deletes no open file.
+    The file is closed between groups, because a caller that fails deletes it, and Windows cannot
+    delete an open file.
     """
     from pyarrow import parquet
 
@@ -206,10 +217,11 @@ def read_tables(path: Path, fetch: Callable[[Path], object] = bool) -> Iterator[
 
 
 def unify_schemas(schemas: set[Any], tables: Callable[[], Iterable[Any]]) -> Any:
-    """Return columns for all results. Raises OutputError if there are none.
+    """Return a schema that can hold all results, or raise OutputError if none exists.
 
     Args:
-        tables: returns the results. They are read only for a column whose types do not decide.
+        tables: returns the results. They are read only if a column's types alone are not enough to
+            choose a common type.
     """
     fields: dict[str, list[Any]] = {}
     for schema in sorted(schemas, key=str):
@@ -220,8 +232,12 @@ def unify_schemas(schemas: set[Any], tables: Callable[[], Iterable[Any]]) -> Any
 
 
 def unify_fields(fields: Sequence[Any]) -> Any:
-    """Return a field that holds the values of all these. None if only their values can tell: a
-    column can be empty, or its Decimals can need fewer digits than its type has."""
+    """Return a field that can hold the values of all ``fields``, or None if that depends on the
+    data.
+
+    Types that seem incompatible can still have a common type, because a column can be all null, or
+    its decimals can need fewer digits than its type allows.
+    """
     try:
         common = _promote(fields)
     except OutputError:
@@ -231,7 +247,7 @@ def unify_fields(fields: Sequence[Any]) -> Any:
 
 
 def field_for_values(name: str, tables: Iterable[Any]) -> Any:
-    """Return a field that holds this column of all tables. Raises OutputError if there is none."""
+    """Infer a field for column ``name`` from its values in all tables, or raise OutputError."""
     pa = require_pyarrow()
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
     from map_reduce.writers.column_types import roomy_type
@@ -267,10 +283,12 @@ def _schema_error(name: str, error: Exception) -> OutputError:
 
 
 def _dictionary_columns(group: Sequence[Any]) -> list[str] | bool:
-    """Return the columns that repeat values in the tables of a file's first group; True for all.
+    """Return the names of the columns to dictionary-encode, or True for all columns.
 
-    For other columns, a dictionary in each group takes most of the time, and makes the file larger.
-    Another choice changes the bytes of saved files, and so the cache keys of jobs that read them.
+    A column qualifies if it repeats values in the file's first row group. For other columns,
+    building a dictionary for each group dominates the write time, and makes the file larger.
+    Changing this rule changes the bytes of saved files, and therefore the cache keys of jobs that
+    read them.
     """
     import pyarrow as pa
 
@@ -280,20 +298,23 @@ def _dictionary_columns(group: Sequence[Any]) -> list[str] | bool:
     if any(
         kind.num_fields or isinstance(kind, pa.BaseExtensionType) for kind in table.schema.types
     ):
-        return True  # Parquet has other names for their parts
+        # Parquet refers to the children of nested columns by other names, so they cannot be listed.
+        return True
     try:
         counts = zip(table.column_names, (len(one.unique()) for one in table.columns), strict=True)
         return [name for name, count in counts if count < DISTINCT_SHARE_MAX * len(table)]
-    except pa.ArrowException:  # it cannot count the values of every type
+    except pa.ArrowException:
+        # unique() is not implemented for every type.
         return True
 
 
 def _open_writer(path: Path, schema: Any, dictionaries: list[str] | bool) -> Any:
-    """Open a Parquet file. Raises OutputError if Parquet lacks the type of a column."""
+    """Open a Parquet file for writing. Raise OutputError if a column's type is unsupported."""
     import pyarrow as pa
     from pyarrow import parquet
 
-    delete_file(path)  # on a Samba share, pyarrow cannot write over a hidden file
+    # On a Samba share, pyarrow cannot overwrite a hidden file.
+    delete_file(path)
     try:
         return parquet.ParquetWriter(path, schema, use_dictionary=dictionaries)
     except pa.ArrowNotImplementedError as error:
@@ -308,8 +329,10 @@ def _open_writer(path: Path, schema: Any, dictionaries: list[str] | bool) -> Any
 def _write(
     path: Path, tables: Iterable[Any], schema: Any, metadata: dict[bytes, bytes] | None
 ) -> bool:
-    """Write the tables; return False at the first one with other columns: the file is then
-    incomplete."""
+    """Write tables to a Parquet file, and return whether they all had the given schema.
+
+    Writing stops at the first mismatch, which leaves the file incomplete.
+    """
     import pyarrow as pa
 
     from map_reduce.writers.type_metadata import to_stored_field
@@ -325,12 +348,13 @@ def _write(
             if group:
                 rows = pa.concat_tables(group)
                 file.write_table(rows if stored == schema else _cast_table(rows, stored))
-                del rows  # frees this group before the next one is built
+                # Free this row group before the next one is built.
+                del rows
     return True
 
 
 def _in_groups(tables: Iterable[Any]) -> Iterator[list[Any]]:
-    """Yield the tables of each row group. The last list can be short or empty."""
+    """Yield a list of tables for each row group. The last group can be small or empty."""
     group: list[Any] = []
     rows = size_bytes = 0
     for table, table_bytes in chain.from_iterable(map(_cut_to_size, tables)):
@@ -349,15 +373,16 @@ def _is_full(rows: int, size_bytes: int) -> bool:
 
 
 def _count_bytes(table: Any) -> int:
-    """Return the memory that these rows need, without the dictionaries that all slices share."""
+    """Return the memory size of a table's rows, excluding dictionaries that all slices share."""
     try:
         return int(table.nbytes - table.slice(0, 0).nbytes)
-    except TypeError:  # pyarrow cannot measure views
+    except TypeError:
+        # pyarrow cannot compute the size of view types.
         return 0
 
 
 def _cut_to_size(table: Any) -> Iterator[tuple[Any, int]]:
-    """Yield a table in slices that fit into a row group, each with its size in bytes."""
+    """Split a table into slices that each fit a row group, and yield them with their byte sizes."""
     half = len(table) // 2
     size_bytes = _count_bytes(table)
     if not half or size_bytes <= GROUP_BYTES:
@@ -368,7 +393,7 @@ def _cut_to_size(table: Any) -> Iterator[tuple[Any, int]]:
 
 
 def _cast_table(table: Any, schema: Any) -> Any:
-    """Return the table with all columns of the schema; missing ones are null."""
+    """Cast a table to a schema, filling any missing columns with nulls."""
     import pyarrow as pa
 
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS, exact_cast

@@ -1,4 +1,4 @@
-"""Encodes results and items as lines of text, for the formats of ``formats.py``."""
+"""Encodes results and items as lines of text, for the formats in ``formats.py``."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ _LONE_SURROGATES = "[\ud800-\udc7f\udd00-\udfff]"
 
 
 def json_encoders() -> tuple[Callable[[Any, Any], str], Callable[[Any], bytes]]:
-    """Return the functions that write a result and an item as JSON.
+    """Return the JSON encoders for job results and for pipeline items.
 
-    The values are those of ``values.py``. msgspec is many times faster, but has other rules for
-    types that JSON lacks, so it gets only plain items.
+    ``values.py`` defines how values are converted. msgspec is many times faster, but treats
+    non-JSON types differently, so it is used only for items that consist of plain JSON types.
     """
-    from map_reduce.writers.values import is_plain_json, json_encoder  # late: it imports much
+    # Imported lazily, because this module has many dependencies.
+    from map_reduce.writers.values import is_plain_json, json_encoder
 
     encode_spaced, encode_compact = json_encoder(), json_encoder(compact=True)
     encode_plain = msgspec.json.Encoder().encode
@@ -46,7 +47,8 @@ def json_encoders() -> tuple[Callable[[Any, Any], str], Callable[[Any], bytes]]:
         try:
             if is_plain_json(item):
                 return encode_plain(item)
-        except ENCODING_ERRORS:  # such as half a surrogate pair
+        except ENCODING_ERRORS:
+            # msgspec rejects some values that we can encode, such as lone surrogates.
             return convert(item)
         return convert(item)
 
@@ -54,7 +56,7 @@ def json_encoders() -> tuple[Callable[[Any, Any], str], Callable[[Any], bytes]]:
 
 
 def result_to_text(key: Any, value: Any) -> str:
-    """Return the line ``key<TAB>value``."""
+    """Format a result as the line ``key<TAB>value``."""
     key_text = str(key)
     text = f"{key_text}\t{value!s}"
     if "\n" in text or "\r" in text:
@@ -66,7 +68,7 @@ def result_to_text(key: Any, value: Any) -> str:
 
 
 def result_to_lines(key: Any, value: Any) -> str:
-    """Return a value that is a text, or a list of texts, as lines."""
+    """Format a result's value, which must be a string or a list of strings, as lines."""
     lines = (value,) if isinstance(value, str) else value
     try:
         if not isinstance(lines, list | tuple):
@@ -81,7 +83,7 @@ def result_to_lines(key: Any, value: Any) -> str:
 
 
 def item_to_line(item: Any) -> str:
-    """Return a text or a number as a line."""
+    """Format a string or number item as one line."""
     if isinstance(item, str):
         if "\n" not in item and "\r" not in item:
             return item + "\n"
@@ -89,7 +91,8 @@ def item_to_line(item: Any) -> str:
     elif isinstance(item, Number):
         try:
             return f"{item!s}\n"
-        except ValueError as error:  # too many digits
+        except ValueError as error:
+            # The int exceeds Python's limit on the number of digits.
             reason = str(error)
     else:
         reason = f"it is of type {type(item).__name__}, not a str or a number"
@@ -98,10 +101,11 @@ def item_to_line(item: Any) -> str:
 
 
 def encode_lines(lines: list[str]) -> bytes:
-    """Return the bytes of a file with these lines.
+    """Join lines and encode them as UTF-8.
 
-    Bytes that were read with ``errors="surrogateescape"`` are written unchanged. Half a surrogate
-    pair, such as half an emoji, cannot be encoded, and becomes the replacement character.
+    Bytes that were read with ``errors="surrogateescape"`` are written back unchanged. Any other
+    lone surrogate, such as half of an emoji, cannot be encoded, and becomes the replacement
+    character.
     """
     text = "".join(lines)
     try:
@@ -111,7 +115,7 @@ def encode_lines(lines: list[str]) -> bytes:
 
 
 def valid_text(text: str) -> str:
-    """Return a plain str, with the replacement character for all that is not valid Unicode."""
+    """Return an exact ``str`` in which invalid Unicode is replaced with U+FFFD."""
     if type(text) is str and text.isascii():
         return text
     return encode_lines([text]).decode("utf-8", "replace")

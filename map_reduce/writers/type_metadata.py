@@ -1,11 +1,11 @@
-"""Notes in a saved file which types its values had, and restores these when the file is read.
+"""Records the original types of values in a saved file, and restores them when the file is read.
 
-A column of a file has the type that suits other programs (``column_types.py``). Its *own type* is
-the one that its values need, such as ``decimal(4, 2)`` for 12.99, or ``int64`` for any int. If the
-two differ, the metadata of the field has the own type. See
-``docs/decisions/0059-files-note-the-types-of-their-values.md``.
+A saved column has the type that best suits other programs (``column_types.py``). Its *own type*, or
+original type, is the one that its values need, such as ``decimal(4, 2)`` for 12.99 or ``int64`` for
+any int. If the two differ, the original type is stored in the field's metadata, in an entry called
+the *note*. See ``docs/decisions/0059-files-note-the-types-of-their-values.md``.
 
-This module is imported only if there are tables to read or write.
+This module is imported only when tables are read or written.
 """
 
 from __future__ import annotations
@@ -30,11 +30,14 @@ from map_reduce.writers.column_types import can_become, is_list, type_for_no_val
 from map_reduce.writers.empty_dicts import with_placeholders, without_placeholders
 
 NOTE_KEY = b"map_reduce.own_type"
-"""Its value is a serialized Arrow schema with one field, in Base64. This is a stored format."""
+"""The field metadata key under which a column's original type is stored.
+
+The value is a Base64-encoded Arrow schema with one field. This is a stored format.
+"""
 
 
 def with_note(field: Any, own: Any) -> Any:
-    """Return a field that notes this own type, unless that is the type of the field."""
+    """Return the field with ``own`` recorded as its original type, unless the types are equal."""
     metadata = {key: value for key, value in (field.metadata or {}).items() if key != NOTE_KEY}
     if own != field.type:
         metadata[NOTE_KEY] = base64.b64encode(pa.schema([("", own)]).serialize().to_pybytes())
@@ -50,13 +53,13 @@ def has_note(field: Any) -> bool:
 
 
 def restored_type(field: Any) -> Any:
-    """Return the type in which this library reads a column of a file."""
+    """Return the type in which this library reads a saved column, based on the field's metadata."""
     own = _read_note(field)
     return field.type if own is None else _combine(without_placeholders(field.type), own)
 
 
 def to_stored_field(field: Any) -> Any:
-    """Return a field with a type that Parquet can hold (``empty_dicts.py``)."""
+    """Return a version of a field that Parquet can store (see ``empty_dicts.py``)."""
     kind = with_placeholders(field.type)
     own = _read_note(field)
     if kind == field.type:
@@ -65,7 +68,7 @@ def to_stored_field(field: Any) -> Any:
 
 
 def restore_batch(batch: Any) -> Any:
-    """Return a record batch of a file with the restored types, and without notes."""
+    """Cast a saved record batch back to its original types, and remove the type metadata."""
     fields = []
     columns = []
     for field, column in zip(batch.schema, batch.columns, strict=True):
@@ -75,7 +78,7 @@ def restore_batch(batch: Any) -> Any:
 
 
 def are_read_alike(schema: Any, other: Any) -> bool:
-    """Whether two files have the same columns, both for other programs and for this library."""
+    """Return whether two file schemas look the same, both to other programs and to this library."""
     return bool(schema == other) and all(
         one.metadata == two.metadata or restored_type(one) == restored_type(two)
         for one, two in zip(schema, other, strict=True)
@@ -83,7 +86,7 @@ def are_read_alike(schema: Any, other: Any) -> bool:
 
 
 class OwnTypes:
-    """Collects the own types of the columns of some tables or files."""
+    """Collects the original column types of several tables or files."""
 
     def __init__(self, schemas: Iterable[Any] = ()) -> None:
         self._by_name: defaultdict[str, dict[Any, None]] = defaultdict(dict)
@@ -96,7 +99,7 @@ class OwnTypes:
             self._by_name[field.name][field.type if own is None else own] = None
 
     def note_in(self, schema: Any) -> Any:
-        """Return the schema with notes that hold for all that was added."""
+        """Return the schema with each column's common original type recorded in its metadata."""
         return pa.schema(with_note(field, self._find_common(field)) for field in schema)
 
     def _find_common(self, field: Any) -> Any:
@@ -106,7 +109,8 @@ class OwnTypes:
         schemas = prefer_decimals([pa.schema([("", kind)]) for kind in kinds])
         try:
             return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
-        except pa.ArrowException:  # only the type of the file holds all values
+        except pa.ArrowException:
+            # The original types are incompatible, so only the file's type can hold all values.
             return field.type
 
 
@@ -117,7 +121,10 @@ def _read_note(field: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _decode(note: bytes) -> Any:
-    """Return the type in a note; None if it is damaged, since the column itself can be read."""
+    """Decode an original type from field metadata.
+
+    Return None if the metadata is corrupt, because the column itself is still readable.
+    """
     try:
         return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(note))).field(0).type
     except (pa.ArrowException, OSError, ValueError, IndexError):
@@ -125,7 +132,7 @@ def _decode(note: bytes) -> Any:
 
 
 def _combine(stored: Any, own: Any) -> Any:
-    """Return the own type, but with the stored one where there are no values, or a map."""
+    """Return the original type, falling back to the stored type for all-null parts and maps."""
     is_empty = types.is_null(own)
     if is_list(stored) and (is_empty or is_list(own)):
         item = _combine(stored.value_type, own if is_empty else own.value_type)
@@ -142,16 +149,21 @@ def _combine(stored: Any, own: Any) -> Any:
 
 
 def _cast_if_exact(column: Any, kind: Any) -> Any:
-    """Another program can have changed the values and kept the note. Then they stay as they are."""
+    """Cast a column to ``kind`` if that is lossless, and otherwise return it unchanged.
+
+    The cast can fail if another program has changed the values but kept our type metadata.
+    """
     if column.type == kind:
         return column
-    if _has_narrow_floats(kind):  # pyarrow rounds to these without an error
+    # pyarrow rounds silently when it casts to float16 or float32, so verify the result.
+    if _has_narrow_floats(kind):
         with suppress(*CONVERSION_ERRORS):
             return exact_cast(column, kind)
         return column
     with suppress(*CONVERSION_ERRORS):
         return column.cast(kind)
-    with suppress(*CONVERSION_ERRORS):  # pyarrow lacks some casts
+    # pyarrow does not implement every cast, so fall back to converting Python values.
+    with suppress(*CONVERSION_ERRORS):
         return array_of_type(column.to_pylist(), kind)
     return column
 

@@ -1,4 +1,4 @@
-"""Makes the errors for results and items that a format cannot hold."""
+"""Builds the errors for results and items that an output format cannot represent."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from map_reduce.errors import OutputError, shortened, shown
 
 ENCODING_ERRORS = (TypeError, ValueError, RecursionError)
-"""What the conversion of a value to text can raise."""
+"""The exceptions that converting a value to a string can raise."""
 
 CONVERT_ADVICE = (
     "Convert the value with map() to text, numbers, lists or dicts. To save an image or other "
@@ -18,11 +18,11 @@ OBJECT_ADVICE = (
     "Use map() to give the column values of one type: text, numbers, bytes, lists or dicts. For "
     "example, save a PIL image into an io.BytesIO, and keep the bytes of getvalue()"
 )
-"""For a row that neither a table nor JSON can hold."""
+"""The hint for a row that neither a table nor JSON can represent."""
 
 
 def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputError:
-    """Return the error for a result that cannot be written in a format."""
+    """Return the error for a job result that cannot be written as ``target``."""
     result = shortened(f"{key!r}: {value!r}")
     return OutputError(
         f"a result cannot be written as {target}: {reason}. It is {result}. Return another type "
@@ -31,7 +31,7 @@ def unwritable_error(target: str, key: Any, value: Any, reason: str) -> OutputEr
 
 
 def unwritable_item_error(target: str, item: Any, reason: str, advice: str) -> OutputError:
-    """Return the error for an item of a pipeline that cannot be written in a format."""
+    """Return the error for a pipeline item that cannot be written as ``target``."""
     return OutputError(
         f"an item cannot be written as {target}: {reason}. It is {shown(item, 100)}. {advice}"
     )

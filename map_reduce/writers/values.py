@@ -1,6 +1,6 @@
-"""Converts the values of results to the few types that JSON and CSV have.
+"""Converts result values to the few types that JSON and CSV support.
 
-Types of NumPy and pandas are recognized by name and methods, so neither library is imported.
+NumPy and pandas types are recognized by their names and methods, so neither library is imported.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from typing import Any
 from map_reduce.util.library_values import is_model, record_fields
 
 UNKNOWN: Any = object()
-"""Returned for values that cannot be converted."""
+"""The sentinel that :func:`to_scalar` returns for a value that it cannot convert."""
 
 
 _DIGITS_MAX = 50
-"""Decimal numbers with more digits are written with an exponent."""
+"""Order of magnitude from which a Decimal is no longer forced into fixed-point notation."""
 
 
 _SURROGATES = re.compile("[\ud800-\udfff]")
 
 
 _SHORT_FLOATS = ("float32", "float16")
-"""Types of NumPy with fewer digits than Python's float."""
+"""Names of the NumPy float types that are less precise than Python's float."""
 
 
 _CONVERTED_KEY = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)":')
-"""A key of a JSON object that may not have been a str."""
+"""A pattern for JSON object keys that might have been converted from a number, bool or None."""
 
 
 _JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
@@ -46,15 +46,15 @@ _JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
 def json_encoder(
     fallback: Callable[[Any], Any] | None = None, *, compact: bool = False
 ) -> Callable[[Any], str]:
-    """Return a function that writes a value as JSON, on one line and valid for all readers.
+    """Return a function that encodes a value as a single line of strictly valid JSON.
 
-    NaN and infinity become null, as in JavaScript and pandas, and keys of objects become text.
-    Decimals are numbers with all their digits. Half a surrogate pair is written as an escape, which
-    means the same text.
+    NaN and infinity become null, as in JavaScript and pandas, and dict keys become strings.
+    Decimals are written as numbers with all of their digits. A lone surrogate is written as an
+    escape sequence, which decodes to the same string.
 
     Args:
         fallback: returns a replacement for a value that cannot be converted.
-        compact: write no spaces after commas and colons.
+        compact: omit the spaces after commas and colons.
 
     The returned function raises TypeError, ValueError or RecursionError if a value cannot be
     converted.
@@ -77,8 +77,10 @@ def json_encoder(
         try:
             text = encode(value)
             if "{" in text and _CONVERTED_KEY.search(text):
-                decode(text)  # raises if two keys have become the same text
-        except (TypeError, ValueError):  # a key of a dict, NaN or infinity, or a Decimal
+                # Decoding raises ValueError if two keys were converted to the same string.
+                decode(text)
+        except (TypeError, ValueError):
+            # The value contains an unsupported dict key, a NaN, an infinity or a Decimal.
             converted = _to_plain(value, fallback)
             try:
                 text = encode(converted)
@@ -92,9 +94,9 @@ def json_encoder(
 
 
 def is_plain_json(value: Any) -> bool:
-    """Whether a value has only JSON's own types and tuples, no subclasses, and only str as keys.
+    """Return whether a value consists only of exact JSON types and tuples, with only string keys.
 
-    All libraries for JSON agree on the meaning of such a value. Raises RecursionError if it
+    All JSON libraries agree on the meaning of such a value. Raise RecursionError if the value
     contains itself.
     """
     kind = type(value)
@@ -109,7 +111,7 @@ def is_plain_json(value: Any) -> bool:
 
 
 def _encode_with_decimals(plain: Any, encoder: json.JSONEncoder) -> str:
-    """Write a value of :func:`_to_plain`, which can contain Decimals."""
+    """Encode a result of :func:`_to_plain` as JSON, writing Decimals with all of their digits."""
     encode, comma, colon = encoder.encode, encoder.item_separator, encoder.key_separator
     if isinstance(plain, dict):
         items = (
@@ -127,7 +129,7 @@ def _digits(value: decimal.Decimal) -> str:
 
 
 def _to_plain(value: Any, fallback: Callable[[Any], Any] | None) -> Any:
-    """Convert a value to dicts, lists, texts and numbers, which can be Decimals."""
+    """Recursively convert a value to dicts, lists, strings and numbers, including Decimals."""
     if isinstance(value, Mapping):
         return _json_object(
             [(_key_text(key), _to_plain(item, fallback)) for key, item in value.items()]
@@ -139,7 +141,8 @@ def _to_plain(value: Any, fallback: Callable[[Any], Any] | None) -> Any:
         return float(plain) if math.isfinite(plain) else None
     if plain is not UNKNOWN:
         return plain
-    is_list = is_model(type(value)) and _to_list(value) is not None  # by a method of its own
+    # A pydantic model that defines tolist() or to_list() is written as a list.
+    is_list = is_model(type(value)) and _to_list(value) is not None
     if not is_list and (fields := record_fields(value)) is not None:
         return _to_plain(fields, fallback)
     if (listed := _to_list(value)) is not None:
@@ -152,7 +155,7 @@ def _to_plain(value: Any, fallback: Callable[[Any], Any] | None) -> Any:
 
 
 def _json_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return a dict. Raises ValueError if a key occurs twice: readers would lose a value."""
+    """Build a dict from pairs. Raise ValueError for a duplicate key, which would lose a value."""
     members = dict(items)
     if len(members) < len(items):
         [(name, _)] = Counter(name for name, _ in items).most_common(1)
@@ -161,7 +164,7 @@ def _json_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _key_text(key: Any) -> str:
-    """Return the text of an object's key."""
+    """Convert a dict key to the string that represents it in a JSON object."""
     if isinstance(key, str):
         return key
     plain = _to_plain(key, str)
@@ -171,7 +174,7 @@ def _key_text(key: Any) -> str:
 
 
 def _to_list(value: Any) -> Iterable[Any] | None:
-    """Return the items of sets, arrays and columns of data frames; None for other values."""
+    """Return the elements of a set, array or data frame column, or None for any other value."""
     if isinstance(value, set | frozenset):
         try:
             return sorted(value)
@@ -179,26 +182,33 @@ def _to_list(value: Any) -> Iterable[Any] | None:
             return list(value)
     is_array = type(value).__name__ == "ndarray" and value.ndim
     if is_array and (value.dtype.name in _SHORT_FLOATS or value.dtype.kind in "mM"):
-        return list(value)  # tolist() would add digits to these floats, and make ints of times
+        # tolist() would add spurious digits to short floats, and can convert times to ints.
+        return list(value)
     for method in ("tolist", "to_list"):
         if callable(to_list := getattr(value, method, None)):
             listed = to_list()
-            return listed if isinstance(listed, list | tuple) else None  # a record is a tuple
+            # For a NumPy record, tolist() returns a tuple.
+            return listed if isinstance(listed, list | tuple) else None
     return None
 
 
 def is_number_or_vector(value: Any) -> bool:
-    """Whether a value is a number or a vector of NumPy, of a type that Arrow has too."""
+    """Return whether a value is a NumPy scalar or 1-D array of a numeric type that Arrow
+    supports."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or type(value).__module__ != "numpy":  # a subclass can mean something else
+    # Exclude subclasses from other packages, which can have different semantics.
+    if numpy is None or type(value).__module__ != "numpy":
         return False
     is_flat = isinstance(value, numpy.generic) or (type(value) is numpy.ndarray and value.ndim == 1)
     return bool(is_flat and value.dtype.isnative and value.dtype.char in "?bBhHiIlLqQefd")
 
 
 def frame_rows(value: Any) -> list[dict[Any, Any]] | None:
-    """Return the rows of a data frame; None for other values. The index of pandas is a column,
-    unless it only numbers the rows. Raises ValueError if columns have the same name."""
+    """Return a data frame's rows as dicts, or None if the value is not a data frame.
+
+    A pandas index becomes a column, unless it only numbers the rows. Raise ValueError if two
+    columns have the same name.
+    """
     kind = type(value).__module__.partition(".")[0], type(value).__name__
     if kind == ("pandas", "DataFrame"):
         if value.index.name is not None or value.index.dtype.kind != "i":
@@ -217,16 +227,17 @@ def frame_rows(value: Any) -> list[dict[Any, Any]] | None:
 
 
 def to_scalar(value: Any, *, for_json: bool = False) -> Any:
-    """Return a single value as a str, an int, a float, a bool or None; UNKNOWN if that is
-    impossible.
+    """Convert a value to a str, int, float, bool or None. Return ``UNKNOWN`` if that is impossible.
 
-    ``for_json``: write dates in JavaScript's format, and return a Decimal as it is.
+    Args:
+        for_json: format dates as in JavaScript, and return finite Decimals unchanged.
     """
     if value is None or isinstance(value, str | int | float):
         return value.value if isinstance(value, enum.Enum) else value
     if isinstance(value, enum.Enum):
         return to_scalar(value.value, for_json=for_json)
-    if type(value).__name__ in ("NAType", "NaTType"):  # from pandas
+    # These are pandas' missing values.
+    if type(value).__name__ in ("NAType", "NaTType"):
         return None
     if isinstance(value, datetime.date | datetime.time):
         return value.isoformat() if for_json else str(value)
@@ -238,11 +249,14 @@ def to_scalar(value: Any, *, for_json: bool = False) -> Any:
         return str(value)
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
-    if type(value).__name__ in ("datetime64", "timedelta64"):  # from NumPy
+    # These are NumPy's time types.
+    if type(value).__name__ in ("datetime64", "timedelta64"):
         return None if value != value else str(value)
     if type(value).__name__ in _SHORT_FLOATS:
-        return float(str(value))  # 0.1, where item() returns 0.10000000149011612
-    if callable(item := getattr(value, "item", None)) and getattr(value, "ndim", 1) == 0:  # NumPy
+        # Going through str gives 0.1, whereas item() would return 0.10000000149011612.
+        return float(str(value))
+    # NumPy scalars and zero-dimensional arrays convert themselves with item().
+    if callable(item := getattr(value, "item", None)) and getattr(value, "ndim", 1) == 0:
         plain = item()
         return UNKNOWN if type(plain) is type(value) else to_scalar(plain, for_json=for_json)
     return UNKNOWN
