@@ -31,8 +31,8 @@ class TableColumn:
         """
         self.width = max(self.width, min(PADDING_MAX, max(map(text_width, texts), default=0)))
         if self._has_numbers:
-            looks = map(_NUMBER.fullmatch, texts)
-            self._has_numbers = all(looks) if are_numbers is None else are_numbers
+            matches = map(_NUMBER.fullmatch, texts)
+            self._has_numbers = all(matches) if are_numbers is None else are_numbers
 
     def pad(self, text: str) -> str:
         padding = " " * (self.width - text_width(text))
@@ -62,12 +62,12 @@ def readable_text(cell: Any) -> str:
     text = cell_text(cell)
     if isinstance(cell, Number) or text.isprintable():
         return text
-    return "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in text)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
 def text_width(text: str) -> int:
     """Return the display width of a string, in terminal columns."""
     if text.isascii():
         return len(text)
-    wide = sum(unicodedata.east_asian_width(sign) in "WF" for sign in text)
-    return len(text) + wide - sum(unicodedata.combining(sign) > 0 for sign in text)
+    wide = sum(unicodedata.east_asian_width(char) in "WF" for char in text)
+    return len(text) + wide - sum(unicodedata.combining(char) > 0 for char in text)

@@ -164,8 +164,8 @@ def split_item(item: Any) -> ResultRow:
         else:
             row = split(item, _LEFT, "column", (tuple, list))
     except ValueError as error:
-        advice = "Give its fields different names with map()"
-        raise unwritable_item_error("a row", item, str(error), advice) from error
+        hint = "Give its fields different names with map()"
+        raise unwritable_item_error("a row", item, str(error), hint) from error
     return row if row[0] else ((EMPTY_COLUMN,), [None])
 
 
@@ -329,10 +329,10 @@ class ColumnUnion:
             self.columns = tuple(known)
             if had_columns:
                 self._check_spellings(columns)
-        placed = [None] * len(known)
+        aligned = [None] * len(known)
         for at, cell in zip(positions, cells, strict=True):
-            placed[at] = cell
-        return placed
+            aligned[at] = cell
+        return aligned
 
     def _check_spellings(self, own: tuple[ResultColumn, ...]) -> None:
         """Warn if a row's new columns are respellings of existing ones

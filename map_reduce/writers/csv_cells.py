@@ -35,8 +35,8 @@ def csv_row_formatter(
         also_quoted: characters that force a cell to be quoted, besides commas, quotes and newlines.
         quote_all: quote every cell.
     """
-    signs = {*'"\r\n', *also_quoted} - {","}
-    needs_quotes = re.compile("" if quote_all else f"[,{re.escape(''.join(signs))}]").search
+    special_chars = {*'"\r\n', *also_quoted} - {","}
+    needs_quotes = re.compile("" if quote_all else f"[,{re.escape(''.join(special_chars))}]").search
 
     def format_row(cells: Sequence[str | None]) -> str:
         texts = [cell or "" for cell in cells]
@@ -45,8 +45,8 @@ def csv_row_formatter(
             # Quote a single empty cell, because readers skip blank lines.
             return '""\n' if cells else "\n"
         if not quote_all and row.count(",") < len(cells):
-            for sign in signs:
-                if sign in row:
+            for char in special_chars:
+                if char in row:
                     break
             else:
                 return row + "\n"

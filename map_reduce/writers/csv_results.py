@@ -67,8 +67,10 @@ def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
             text = cell if type(cell) is str else to_scalar(cell)
             if isinstance(text, str):
                 cells[at] = text if raw else protect_formula(text)
+            elif text is UNKNOWN:
+                cells[at] = to_json(cell)
             else:
-                cells[at] = to_json(cell) if text is UNKNOWN else "" if text is None else str(text)
+                cells[at] = "" if text is None else str(text)
         if not _READS_NUL:
             _refuse_nul(cells)
         return cells

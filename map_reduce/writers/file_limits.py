@@ -30,14 +30,15 @@ class FileLimits(NamedTuple):
     def is_within(self, other: FileLimits) -> bool:
         """Return whether every file that satisfies these limits also satisfies ``other``."""
         pairs = zip(self, other, strict=True)
-        return all(most is None or (own is not None and own <= most) for own, most in pairs)
+        return all(limit is None or (own is not None and own <= limit) for own, limit in pairs)
 
     def with_room_for(self, header: Header) -> FileLimits:
         """Return limits that reserve space for a CSV header that will be added after writing."""
         if self.size_bytes is None or header is None or isinstance(header, bool):
             return self
-        room = sum(len(ascii(name)) + 2 for name in header)  # with quotes and a separator
-        return self._replace(size_bytes=max(1, self.size_bytes - room))
+        # ascii() includes two quotes, and the two extra bytes allow for a separator.
+        header_bytes = sum(len(ascii(name)) + 2 for name in header)
+        return self._replace(size_bytes=max(1, self.size_bytes - header_bytes))
 
 
 NO_LIMITS = FileLimits()
@@ -53,13 +54,13 @@ def fill_file(write: Callable[[int], int], limits: FileLimits, available: int, g
         available: the number of rows that remain to be written.
         guess: an estimate of how many rows will fill the file.
     """
-    most = min(available, limits.rows or available)
+    rows_max = min(available, limits.rows or available)
     limit = limits.size_bytes
     if limit is None:
-        write(most)
-        return most
+        write(rows_max)
+        return rows_max
     fitting = 0
-    too_many = most + 1
+    too_many = rows_max + 1
     rows = guess
     attempts = count(1)
     while too_many - fitting > 1:

@@ -111,11 +111,11 @@ def file_ending(format: str) -> str:
 def format_by_ending(path: str | os.PathLike[str]) -> str:
     """Return the format implied by a file name such as ``totals.csv.gz``, or "" if there is
     none."""
-    endings = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
-    packing = f".{endings.pop()}" if endings and endings[-1] in COMPRESSIONS else ""
-    ending = endings[-1] if endings else ""
-    ending = "jsonl" if ending in ("json", "ndjson") else ending
-    return next((form + packing for form in TASK_FORMATS if FORMATS[form].suffix == ending), "")
+    suffixes = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
+    compression = f".{suffixes.pop()}" if suffixes and suffixes[-1] in COMPRESSIONS else ""
+    suffix = suffixes[-1] if suffixes else ""
+    suffix = "jsonl" if suffix in ("json", "ndjson") else suffix
+    return next((name + compression for name in TASK_FORMATS if FORMATS[name].suffix == suffix), "")
 
 
 def result_encoder(format: str) -> ResultEncoder:
@@ -144,21 +144,21 @@ def as_item_format(format: str) -> str:
 
 def check_format(format: str, allowed: tuple[str, ...] = tuple(FORMATS)) -> None:
     """Raise ConfigError unless ``format`` is an allowed format or a compressed variant of one."""
-    base, dot, packing = str(format).partition(".")
-    if base not in allowed or (dot and packing not in COMPRESSIONS):
+    base, dot, compression = str(format).partition(".")
+    if base not in allowed or (dot and compression not in COMPRESSIONS):
         hint = did_you_mean(base, allowed) if base not in allowed else ""
-        packed = " or ".join(f"{allowed[0]}.{packing}" for packing in COMPRESSIONS)
+        examples = " or ".join(f"{allowed[0]}.{suffix}" for suffix in COMPRESSIONS)
         raise ConfigError(
-            f"results can be saved as {', '.join(allowed)}, or compressed, as {packed}, not as "
+            f"results can be saved as {', '.join(allowed)}, or compressed, as {examples}, not as "
             f"{format!r}{hint}"
         )
     row = FORMATS[base]
-    if packing:
+    if compression:
         if not row.can_be_compressed:
             raise ConfigError(
                 f"{base.title()} files are already compressed: save results as {base!r}"
             )
-        make_compressor(packing)
+        make_compressor(compression)
     if row.package:
         # Imported lazily, because few jobs need it.
         from importlib.util import find_spec
@@ -206,5 +206,5 @@ def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Se
 def split_format(format: str) -> tuple[str, str]:
     """Split a name such as ``csv.gz`` into its base format and its compression, which can be
     empty."""
-    base, _, packing = format.partition(".")
-    return base, packing
+    base, _, compression = format.partition(".")
+    return base, compression

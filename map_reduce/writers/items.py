@@ -162,9 +162,9 @@ def batches_to_table(batches: Sequence[Any], names: Sequence[str] | None, types:
     if ItemColumns not in map(type, batches):
         return items_to_table(chain.from_iterable(batches), names, types)
     union = ColumnUnion()
-    pieces = [*_to_pieces(batches, union)]
+    chunks = [*_to_pieces(batches, union)]
     columns = {
-        name: join_cells([cells.get(column) or [None] * count for count, cells in pieces])
+        name: join_cells([cells.get(column) or [None] * count for count, cells in chunks])
         for column, name in name_columns(union.columns, PIPELINE).items()
     }
     return _columns_to_table(columns, names, types)
@@ -233,9 +233,9 @@ def _columns_to_table(
 
 
 def _table_error(item: Any, reason: str) -> OutputError:
-    advice = 'Convert the column to one type with map(), or save the items as "jsonl"'
+    hint = 'Convert the column to one type with map(), or save the items as "jsonl"'
     try:
         json_encoder()(item)
     except ENCODING_ERRORS:
-        advice = OBJECT_ADVICE
-    return unwritable_item_error("a table row", item, reason, advice)
+        hint = OBJECT_ADVICE
+    return unwritable_item_error("a table row", item, reason, hint)

@@ -116,8 +116,8 @@ def pack_cells(cells: list[Any]) -> Cells:
     try:
         if kind is str:
             texts = [*map(str.encode, values)]
-            borders = array(typecode, accumulate(map(len, texts), initial=0))
-            return PackedCells(kind, borders, present, b"".join(texts))
+            offsets = array(typecode, accumulate(map(len, texts), initial=0))
+            return PackedCells(kind, offsets, present, b"".join(texts))
         numbers = [(value - zero) // unit for value in values] if unit else values
         return PackedCells(kind, array(typecode, numbers), present)
     except (OverflowError, UnicodeEncodeError):

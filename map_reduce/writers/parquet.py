@@ -46,18 +46,18 @@ def write_parquet(
 
     own_types = OwnTypes()
 
-    def noted_tables() -> Iterator[Any]:
+    def tracked_tables() -> Iterator[Any]:
         for table in tables():
             if len(table):
                 own_types.add(table.schema)
             yield table
 
-    remaining = noted_tables()
+    remaining = tracked_tables()
     first = next(remaining, None)
     if first is None:
         first = build_table([], [])
     if not _write(path, chain((first,), remaining), first.schema, metadata):
-        schema = unify_schemas({table.schema for table in noted_tables()}, tables)
+        schema = unify_schemas({table.schema for table in tracked_tables()}, tables)
         schema = own_types.note_in(schema)
         _write(path, (_cast_table(table, schema) for table in tables()), schema, metadata)
     elif not are_read_alike(first.schema, schema := own_types.note_in(first.schema)):

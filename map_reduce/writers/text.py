@@ -96,8 +96,8 @@ def item_to_line(item: Any) -> str:
             reason = str(error)
     else:
         reason = f"it is of type {type(item).__name__}, not a str or a number"
-    advice = 'Convert it to one line of text with map(), or save the items as "jsonl"'
-    raise unwritable_item_error("a line", item, reason, advice)
+    hint = 'Convert it to one line of text with map(), or save the items as "jsonl"'
+    raise unwritable_item_error("a line", item, reason, hint)
 
 
 def encode_lines(lines: list[str]) -> bytes:
