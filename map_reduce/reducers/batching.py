@@ -1,7 +1,7 @@
-"""Reads the values of a key without copying all of them, since they can be larger than memory.
+"""Reads a key's values in batches, because they might not fit in memory.
 
-Such values are a list that reads from disk (``execution/shuffle/disk_list.py``). It can be
-iterated many times, and its ``copy`` and ``sort`` need little memory.
+Values that do not fit are passed as a disk-backed list (``execution/shuffle/disk_list.py``). Such a
+list can be iterated repeatedly, and its ``copy`` and ``sort`` methods need little memory.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ BATCH_SIZE = 2048
 
 
 def as_list(values: Iterable[Any]) -> list[Any]:
-    """Return the values as a list. A list, in memory or on disk, is not copied."""
+    """Return the values as a list, without copying an existing in-memory or disk-backed list."""
     return values if isinstance(values, list) else list(values)
 
 
 def in_batches(values: Iterable[Any], size: int = BATCH_SIZE) -> Iterable[list[Any]]:
-    """Return the values as plain lists of at most ``size``, which the caller must not change."""
+    """Split values into in-memory lists of at most ``size``, which the caller must not modify."""
     if type(values) is list and 0 < len(values) <= size:
         return (values,)
     rest = iter(values)
@@ -28,7 +28,8 @@ def in_batches(values: Iterable[Any], size: int = BATCH_SIZE) -> Iterable[list[A
 
 
 class LazyValues:
-    """A known number of values, which ``read`` produces again for each iteration."""
+    """An iterable of known length that calls ``read`` to regenerate its values for each
+    iteration."""
 
     def __init__(self, read: Callable[[], Iterator[Any]], length: int) -> None:
         self._read = read

@@ -1,8 +1,8 @@
-"""Combines the values of many keys at once, while they are still cells of the compiled part.
+"""Combines the values of many keys in bulk, while they are still stored in the C extension.
 
-For each key, the cells become a few values or partial results, for which the reducer gives the same
-as for all of them. Unusual values are passed on as they are, so the reducer's own rules and errors
-apply to them.
+Each key's cells are condensed to a few values or partial results, from which the reducer computes
+the same result as from all the cells. Unusual values are passed through unchanged, so that the
+reducer's own rules and errors apply to them.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from map_reduce.reducers.ready_made import Reducer
 from map_reduce.util.native_columns import CompiledGroups
 
 FEW_VALUES = 4
-"""This many values or fewer are not worth a call of the combiner."""
+"""Number of values up to which calling the combiner is not worthwhile."""
 
 
 def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[list[Any]]:
-    """Return what can replace the values of each key, for a reducer that combines."""
+    """Return, for each key, a short list that is equivalent to its values for a combining
+    reducer."""
     match reducer:
         case ready_made._Sum():
             return list(map(_to_addends, groups.totals()))
@@ -45,7 +46,8 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
 def condense_figures(
     reducer: figures.FiguresReducer, keys: list[Any], groups: CompiledGroups
 ) -> list[Any]:
-    """Return one part for each key, if all aggregates combine."""
+    """Return one partial result per key for a set of aggregates, all of which must have
+    combiners."""
     shares: list[list[list[Any]]] = [[] for _ in reducer.figures]
     by_column = sorted(enumerate(reducer.figures), key=lambda one: one[1].position or 0)
     for number, figure in by_column:  # the groups sort each chosen column anew

@@ -1,11 +1,11 @@
-"""Adds Decimals early, without changing how their sum is rounded.
+"""Adds Decimals in the combiner, without changing how their final sum is rounded.
 
-Python rounds each addition of Decimals to the precision of its context. Only the reducer sees all
-values of a key, and so whether any addition would be rounded. Therefore a *run* has both the sum
-of some values, and the values themselves in a compact form: as ints if they are from a column, and
-otherwise as text.
+Python rounds every Decimal addition to the precision of the current context. Only the reducer sees
+all of a key's values, so only the reducer can determine whether any addition would be rounded. A
+*run* therefore stores both the sum of some consecutive values and the values themselves. The values
+are stored compactly, as ints if they come from a column, and otherwise as a string.
 
-Pickles of map outputs name the classes of this module.
+Pickled map outputs refer to this module's classes by name.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from map_reduce.reducers.batching import LazyValues
 
 RUN_LENGTH_MIN = 8
-"""Fewer Decimals are sent faster as they are."""
+"""Minimum number of Decimals in a run. Fewer values are faster to send individually."""
 
 _NEVER_ROUNDING = decimal.Context(
     prec=100, rounding=decimal.ROUND_HALF_EVEN, clamp=0, traps=[decimal.Rounded, decimal.Clamped]
@@ -29,13 +29,13 @@ _NEVER_ROUNDING = decimal.Context(
 
 
 class DecimalRun(NamedTuple):
-    """Consecutive Decimals of a key, counted in units of their last place.
+    """Consecutive Decimal values of a key, stored as integer multiples of ``10 ** -places``.
 
     Attributes:
-        places: the number of decimal places that each has.
-        total: their sum.
+        places: the number of decimal places, which is the same for all values.
+        total: the sum of the values.
         magnitude: the sum of their absolute values.
-        units: the values, as ints of 64 bits.
+        units: the values, as 64-bit ints.
     """
 
     places: int
@@ -48,7 +48,7 @@ class DecimalRun(NamedTuple):
         return len(self.units) // 8
 
     def get_sums(self) -> tuple[Decimal, Decimal]:
-        """Return the sum of the values, and that of their absolute values."""
+        """Return the sum of the values and the sum of their absolute values."""
         return to_decimal(self.total, self.places), to_decimal(self.magnitude, self.places)
 
     def read(self) -> Iterator[Decimal]:
@@ -56,7 +56,8 @@ class DecimalRun(NamedTuple):
 
 
 class WrittenRun(NamedTuple):
-    """Consecutive Decimals of a key, as a text with spaces between them."""
+    """Consecutive Decimal values of a key, stored as a space-separated string along with their
+    sums."""
 
     length: int
     total: Decimal
@@ -74,28 +75,35 @@ RUNS = frozenset((DecimalRun, WrittenRun))
 
 
 def pack_run(numbers: Sequence[Decimal]) -> tuple[Any, ...]:
-    """Return one run for these Decimals, or themselves if they are few or unusual."""
+    """Return a tuple with one run for the Decimals, or the Decimals themselves if few or
+    unusual."""
     if len(numbers) < RUN_LENGTH_MIN:
         return tuple(numbers)
-    text = " ".join(map(_NEVER_ROUNDING.to_sci_string, numbers))  # as ``str``, but quicker
+    # to_sci_string gives the same result as str, but is faster.
+    text = " ".join(map(_NEVER_ROUNDING.to_sci_string, numbers))
     try:
         with decimal.localcontext(_NEVER_ROUNDING):
             total = sum(numbers[1:], numbers[0])
             magnitude = sum(map(Decimal.copy_abs, numbers), Decimal()) if "-" in text else total
     except decimal.DecimalException:
         return tuple(numbers)
-    # The reducer adds the sum of a run to the int 0. That would change -0 and 1E+3.
+    # The reducer adds a run's sum to the int 0, which would change values such as -0 and 1E+3.
     if not total.is_finite() or int(total.as_tuple().exponent) > 0 or not magnitude:
         return tuple(numbers)
     return (WrittenRun(len(numbers), total, magnitude, text),)
 
 
 def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
-    """Return the sum of Decimals in the current context, or None if it rounds one of them or an
-    addition. Such long numbers need a wider context, also for their mean."""
+    """Return the sum of Decimals in the current context, or None if any rounding would occur.
+
+    This includes rounding of an operand. Such long numbers need a higher precision, for their mean
+    as well as for their sum.
+    """
     flags = decimal.getcontext().flags
     was_rounded, flags[decimal.Rounded] = flags[decimal.Rounded], False
     try:
+        # Unary plus applies the context's precision, and so sets the flag for a value that is too
+        # long.
         deque(map(pos, numbers), maxlen=0)
         total = sum(numbers[1:], numbers[0])
         return None if flags[decimal.Rounded] else total
@@ -106,15 +114,18 @@ def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
 
 
 def add_each(lists: list[list[Decimal]]) -> list[Decimal]:
-    """Return the sum of each list. Raises ``decimal.Rounded`` if the context rounds an addition."""
+    """Return the sum of each list of Decimals. Raise ``decimal.Rounded`` if any sum is inexact."""
     with decimal.localcontext() as context:
         context.traps[decimal.Rounded] = True
         return [*map(partial(reduce, add), lists)]
 
 
 def unpack_runs(values: tuple[Any, ...] | LazyValues, start: Any) -> LazyValues:
-    """Return values that add up as these do, when they are added to ``start`` in their order. Each
-    run is replaced by its sum, or by its Decimals if an addition might be rounded."""
+    """Expand the runs in ``values``, so that adding the results to ``start`` in order gives their
+    sum.
+
+    Each run is replaced by its sum, or by its individual Decimals if any addition might be rounded.
+    """
     is_exact = _is_never_rounded(values, start)
 
     def read() -> Iterator[Any]:
@@ -131,14 +142,16 @@ def unpack_runs(values: tuple[Any, ...] | LazyValues, start: Any) -> LazyValues:
 
 
 def to_decimal(units: int, places: int) -> Decimal:
-    """Return ``units / 10 ** places`` with this many places, whatever the context is."""
+    """Return ``units / 10 ** places`` with exactly ``places`` decimal places, in any context."""
     return Decimal(f"{units}E-{places}")
 
 
 def _is_never_rounded(values: tuple[Any, ...] | LazyValues, start: Any) -> bool:
-    """Return whether all values are Decimals, and even their absolute values have an exact sum."""
+    """Return whether all values are Decimals, and even their absolute values sum without
+    rounding."""
     context = decimal.getcontext().copy()
-    if type(start) is not int or context.rounding == decimal.ROUND_FLOOR:  # there, 1 + -1 is -0
+    # With ROUND_FLOOR, 1 + -1 is -0, so even exact sums depend on how the values are grouped.
+    if type(start) is not int or context.rounding == decimal.ROUND_FLOOR:
         return False
     context.clear_traps()
     context.clear_flags()

@@ -1,9 +1,9 @@
-"""Implements the standard deviation.
+"""Implements the standard deviation reducer.
 
-The combiner keeps the number of values, their sum and the sum of their squares. The sums are ints
-over a common denominator, so nothing is rounded before the square root at the end.
+The combiner stores the number of values, their sum, and the sum of their squares. The sums are ints
+over a common denominator, so nothing is rounded until the final square root.
 
-Pickles of map outputs name ``_MomentsPart`` in this module.
+Pickled map outputs refer to ``_MomentsPart`` in this module by name.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ _INTS = frozenset((int, bool))
 
 
 class _MomentsPart(Part):
-    """A part with the result of :meth:`_Moments.content`."""
+    """A partial result for ``stdev``, which holds the tuple from :meth:`_Moments.content`."""
 
 
 class _Moments:
-    """The exact sums of some values and of their squares.
+    """Accumulates the exact sum and sum of squares of some values.
 
     Attributes:
         count: the number of values.
         sums: for each denominator, the sum of the numerators and the sum of their squares.
-        examples: the first value of each sort that decides the form of the result: "wrong" (not a
-            real number), "infinite" (also NaN), "decimal", and "other" (a float or a fraction).
+        examples: the first value in each category that affects the result: "wrong" (not a real
+            number), "infinite" (including NaN), "decimal", and "other" (a float or a fraction).
     """
 
     def __init__(self, values: Iterable[Any]) -> None:
@@ -48,7 +48,7 @@ class _Moments:
             self._add_batch(batch)
 
     def content(self) -> tuple[int, int, int, int, dict[str, Any]]:
-        """Return the count, one denominator, the two sums for it, and the examples."""
+        """Return the count, common denominator, sum, sum of squares, and example values."""
         common = math.lcm(*self.sums)
         total = squares = 0
         for denominator, (numerators, their_squares) in self.sums.items():
@@ -58,7 +58,9 @@ class _Moments:
         return self.count, common, total, squares, self.examples
 
     def _add_batch(self, values: list[Any]) -> None:
-        if type(values[0]) is _MomentsPart:  # the usual place of an earlier result
+        # An earlier partial result usually comes first. Handle it separately, so that the remaining
+        # values can use a fast path.
+        if type(values[0]) is _MomentsPart:
             self._add_value(values[0])
             values = values[1:]
         kinds = set(map(type, values))
@@ -106,8 +108,10 @@ class _Moments:
 
 
 def _scale_to_ints(floats: list[float]) -> tuple[list[int], int] | None:
-    """Return the floats as numerators, and their common denominator. Returns None if one is not
-    finite, or if their sizes differ too much."""
+    """Convert floats exactly to integer numerators and a common denominator.
+
+    Return None if any float is not finite, or if their magnitudes differ too much.
+    """
     smallest = min(filter(None, map(abs, floats)), default=1.0)
     shift = max(0, FLOAT_BITS - math.frexp(smallest)[1])
     try:
@@ -117,8 +121,12 @@ def _scale_to_ints(floats: list[float]) -> tuple[list[int], int] | None:
 
 
 def _square_root(numerator: int, denominator: int, scale: int) -> tuple[int, int]:
-    """Return a fraction that is the root, or lies between the same two multiples of ``1 / scale``.
-    So with fewer digits than those have, both are rounded to the same number."""
+    """Approximate the square root of a fraction closely enough to round it correctly.
+
+    The result is a (numerator, denominator) pair. It either equals the root, or lies between the
+    same two multiples of ``1 / scale``. At any lower precision, both therefore round to the same
+    number.
+    """
     scaled = numerator * scale * scale
     root = math.isqrt(scaled // denominator)
     is_inexact = root * root * denominator != scaled
@@ -129,7 +137,8 @@ def _rounded_root(numerator: int, denominator: int, as_decimal: bool) -> float |
     """Return the correctly rounded square root of a fraction."""
     leading_zero_bits = max(0, denominator.bit_length() - numerator.bit_length()) // 2 + 2
     if as_decimal:
-        digits = getcontext().prec + leading_zero_bits // 3 + 3  # a digit has more than 3 bits
+        # Each decimal digit holds more than 3 bits, so dividing by 3 gives enough digits.
+        digits = getcontext().prec + leading_zero_bits // 3 + 3
         root, scale = _square_root(numerator, denominator, 10**digits)
         return Decimal(root) / Decimal(scale)
     root, scale = _square_root(numerator, denominator, 1 << (FLOAT_BITS + leading_zero_bits + 2))
@@ -140,7 +149,8 @@ def _rounded_root(numerator: int, denominator: int, as_decimal: bool) -> float |
 
 
 class _Stdev(Reducer):
-    """The sample standard deviation of a key's values (``statistics.stdev``); None for one value.
+    """The sample standard deviation of a key's values (``statistics.stdev``), or None for one
+    value.
 
     The result is computed exactly and rounded once: to a Decimal if there are Decimals, and
     otherwise to a float. It is NaN if any value is NaN or infinite.

@@ -1,10 +1,10 @@
-"""Turns a dict of reducers into one reducer, whose result is a dict with the same names.
+"""Turns a dict of reducers into a single reducer, whose result is a dict with the same keys.
 
-If all its reducers combine, a combined value holds one partial result for each. Otherwise all
-values have to be sent anyway, and partial results beside them would only add to the work. So
-nothing is combined, and every reducer reads the same values.
+If every reducer has a combiner, a combined value holds one partial result per reducer. Otherwise
+all values must be sent anyway, and partial results would only add work. In that case nothing is
+combined, and every reducer reads the same values.
 
-Pickles of jobs and of map outputs name ``_DictReducer`` and ``_DictPart`` in this module.
+Pickled jobs and map outputs refer to ``_DictReducer`` and ``_DictPart`` in this module by name.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from map_reduce.reducers.ready_made import Part, Reducer, bottom, top
 _Other = TypeVar("_Other")
 
 _BUILT_INS = ((sum, "sum"), (min, "min"), (max, "max"), (len, "count"), (list, "collect"))
-"""Functions that look like reducers but take no key, each with the reducer to use instead."""
+"""Python built-ins that are easily mistaken for reducers, each with the reducer to use instead."""
 
 _FACTORIES = ((top, "top(3)"), (bottom, "bottom(3)"), (quantile, "quantile(0.95)"))
 
 
 class _DictPart(Part):
-    """A combined value for each reducer of a dict, in the order of the dict."""
+    """A partial result that holds one combined value per reducer of a dict, in the dict's order."""
 
 
 class _DictReducer(Reducer):
-    """Several reducers of the same values. The result is a dict with the name of each."""
+    """Applies several named reducers to the same values, and returns a dict of their results."""
 
     def __init__(self, parts: dict[Any, Any]) -> None:
         super().__init__("dict")
@@ -57,7 +57,8 @@ class _DictReducer(Reducer):
     def __call__(self, key: object, values: Iterable[Any]) -> dict[Any, Any]:
         values = as_list(values)
         results = {}
-        ordered = None  # sorted once for all quantiles
+        # The values are sorted only once, and shared by all quantiles.
+        ordered = None
         for (name, part), own in zip(self.parts.items(), self._values_of_each(values), strict=True):
             if isinstance(part, Quantile):
                 ordered = part.sort(key, own) if ordered is None else ordered
@@ -72,7 +73,8 @@ class _DictReducer(Reducer):
         return _DictPart(tuple(part.combine(key, as_list(own)) for part, own in pairs))
 
     def _values_of_each(self, values: Sequence[Any]) -> list[Any]:
-        """Return the values for each reducer: of a combined value, it gets only its own share."""
+        """Return each reducer's values, with every ``_DictPart`` replaced by that reducer's
+        entry."""
         if not self.combines or _DictPart not in map(type, values):
             return [values] * len(self.parts)
         return [_shares(values, index) for index in range(len(self.parts))]
@@ -90,17 +92,17 @@ def as_reducer(reduce: Mapping[Any, Any]) -> Reducer: ...
 @overload
 def as_reducer(reduce: _Other) -> _Other: ...
 def as_reducer(reduce: Any) -> Any:
-    """Return one reducer for a dict of reducers, and anything else as it is.
+    """Convert a dict of reducers to a single reducer. Return any other argument unchanged.
 
-    Jobs call this themselves. Use it to call a dict of reducers directly:
+    Jobs do this automatically. Use this function to call a dict of reducers directly:
 
     >>> from map_reduce import reducers
     >>> as_reducer({"orders": reducers.count, "median": reducers.median})("Oslo", [5, 1, 3])
     {'orders': 3, 'median': 3}
 
     Args:
-        reduce: a mapping from names to ready-made reducers, functions ``reduce(key, values)``, or
-            further such mappings.
+        reduce: a mapping from names to built-in reducers, ``reduce(key, values)`` functions, or
+            nested mappings of the same form.
 
     Raises:
         FunctionError: the mapping is empty, or one of its values is not a reduce function.
@@ -119,7 +121,7 @@ def as_reducer(reduce: Any) -> Any:
 
 
 def check_reducer(where: str, part: Any) -> Any:
-    """Return one of several reducers, or raise FunctionError if it is no reduce function."""
+    """Return ``part`` if it is a valid reduce function, and otherwise raise FunctionError."""
     if not callable(part):
         raise FunctionError(
             f"{where} must be a function reduce(key, values) or a ready-made reducer such as "
@@ -139,11 +141,13 @@ def check_reducer(where: str, part: Any) -> Any:
 
 
 def _takes_two_arguments(function: Callable[..., Any]) -> bool:
-    from inspect import signature  # late: workers do not need it
+    # Imported lazily, because workers do not need it.
+    from inspect import signature
 
     try:
         parameters = signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some compiled functions have no signature
+    except (TypeError, ValueError):
+        # Some functions implemented in C have no signature, so assume that they are valid.
         return True
     try:
         parameters.bind(None, None)

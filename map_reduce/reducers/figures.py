@@ -1,17 +1,19 @@
-"""The reducer of ``Pipeline.aggregate``, which computes several aggregates, each of its own values.
+"""The reducer behind ``Pipeline.aggregate``, which computes several aggregates of each group.
 
-A group has a tuple for each row, with the values that the aggregates need. The combiner replaces
-such tuples by a part, which has a list for each aggregate::
+A group contains one tuple per row, with the values that the aggregates need. The combiner replaces
+these tuples with a partial result, which has one list per aggregate::
 
     rows                      count      sum of [0]    median of [1]
     (5, 0.5)
     (None, 0.1)    ──▶      [3 rows]       [12]       [0.5, 0.1, 0.7]
     (7, 0.7)
 
-If an aggregate needs all its values, as the median does, a part stands for a few rows only, and
-parts are not merged. So no part grows with its group, which can be larger than memory.
+If any aggregate needs all of its values, as the median does, each partial result covers only a few
+rows, and partial results are not merged. Their size is therefore bounded, even if the group is
+larger than memory.
 
-Pickles of jobs and of map outputs name the classes of this module.
+Pickled jobs and map outputs refer to this module's classes by name, so the names keep the older
+term "figure" for an aggregate.
 """
 
 from __future__ import annotations
@@ -41,16 +43,21 @@ from map_reduce.util import key_type_warnings
 from map_reduce.util.native import kinds_of
 
 ROWS_PER_PART_MIN, ROWS_PER_PART_MAX = 8, 128
-"""Fewer rows are sent faster as they are. The upper limit is for parts that are not merged."""
+"""Minimum and maximum number of rows per partial result.
+
+Fewer rows are faster to send uncombined. The maximum applies only if partial results are not
+merged.
+"""
 
 CHECKED_VALUES_MAX = 1024
-"""A worker looks for numerals in about this many values of an aggregate that ranks them."""
+"""Approximate number of values that a worker checks for numeric strings per ranking aggregate."""
 
 ROWS_AT_ONCE_MAX = 1 << 18
-"""Groups with more rows in all are reduced one by one, so that a task shows its progress."""
+"""Maximum total number of rows to reduce in bulk. Reducing more key by key keeps progress visible.
+"""
 
 NO_ROW = None
-"""A value that stands for no row. It makes a group exist."""
+"""A placeholder value that represents no row, but ensures that its group exists."""
 
 _ROWS = frozenset((tuple,))
 
@@ -58,12 +65,12 @@ _CELLS = frozenset((int, float, Decimal, str, bytes, bool, date, datetime, NoneT
 
 
 class Figure(NamedTuple):
-    """A column of the result.
+    """One aggregate of ``Pipeline.aggregate``, which produces one column of the result.
 
     Attributes:
-        position: of its value in the tuple of a row; None if it only counts the rows.
-        skips_none: whether the reducer gets only the values that are not None.
-        column: the name of the column that it reads, for messages; "" if it has none.
+        position: the index of its input value in each row's tuple, or None if it only counts rows.
+        skips_none: whether None values are removed before the reducer is called.
+        column: the name of its input column, for messages. Empty if it has none.
     """
 
     name: str
@@ -78,29 +85,30 @@ class Figure(NamedTuple):
 
     @property
     def of_nothing(self) -> int | None:
-        """Its result for no values."""
+        """The aggregate's result for an empty list of values."""
         return 0 if self.reducer is COUNT or self.reducer is COUNT_DISTINCT else None
 
     @property
     def ranks(self) -> bool:
-        """Whether it compares the values themselves."""
+        """Whether the aggregate is min, max, top or bottom without a key function."""
         name = self.reducer.name if isinstance(self.reducer, Reducer) else ""
         return name in ("min", "max", "top", "bottom") and not getattr(self.reducer, "key", None)
 
 
 class FigureWithNone(NamedTuple):
-    """A (column, reducer) for ``aggregate`` whose reducer also gets None, as those of jobs do."""
+    """A (column, reducer) argument for ``aggregate`` whose reducer also receives None, as in a
+    job."""
 
     source: Any
     reducer: Any
 
 
 class _FiguresPart(Part):
-    """A list of values, or of combined values, for each aggregate."""
+    """A partial result that holds a list of raw or combined values for each aggregate."""
 
 
 class FiguresReducer(Reducer):
-    """Returns a dict with the result of each aggregate."""
+    """A reducer that computes several aggregates, and returns a dict of their results."""
 
     def __init__(self, figures: tuple[Figure, ...]) -> None:
         super().__init__("figures")
@@ -109,9 +117,10 @@ class FiguresReducer(Reducer):
         self.merges_parts = all(combining)
         self.combines = self.merges_parts or any(combining)
         self._unchecked = [CHECKED_VALUES_MAX * figure.ranks for figure in figures]
-        # The part of a mean also serves the sum of the same values.
+        # A mean's partial result can also be used for the sum of the same values.
         self._averaged = {figure.position for figure in figures if figure.reducer is MEAN}
-        self._steps = [  # for the loop that runs for each key
+        # Precompute everything that the per-key loop in __call__ needs.
+        self._steps = [
             (at, one.name, one.position, one.skips_none, _as_function(one.reducer), one.ranks)
             for at, one in enumerate(figures)
         ]
@@ -161,12 +170,17 @@ class FiguresReducer(Reducer):
         return results
 
     def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
-        """Return what a call for each key would, but for one aggregate at a time. That is much
-        quicker for small groups. None if that could run code of the user, or if the calls have more
-        to say."""
+        """Reduce many groups in bulk, one aggregate at a time, which is much faster for small
+        groups.
+
+        The results are the same as from one call per key. Return None if the caller must make those
+        calls instead, for example because user code could run, or a call might warn or raise an
+        error.
+        """
         if self.has_user_code or any(left > 0 for left in self._unchecked):
             return None
-        if kinds_of(groups) != {list}:  # some are on disk
+        # Disk-backed groups cannot be reduced in bulk.
+        if kinds_of(groups) != {list}:
             return None
         ends = [*accumulate(map(len, groups))]
         if ends[-1] > ROWS_AT_ONCE_MAX or kinds_of(rows := [*chain(*groups)]) != _ROWS:
@@ -186,7 +200,7 @@ class FiguresReducer(Reducer):
         return results
 
     def _values_for(self, number: int, values: Any) -> list[Any]:
-        """Return a new list with the values of one aggregate. It is on disk if these are."""
+        """Return a new list of one aggregate's values, which is disk-backed if ``values`` is."""
         if type(values) is not list:
             on_disk: list[Any] = values.convert(partial(self._values_for, number))
             return on_disk
@@ -197,7 +211,8 @@ class FiguresReducer(Reducer):
                 for part in run:
                     own += part.content[number]
             elif kind is not tuple:
-                continue  # NO_ROW
+                # Skip NO_ROW placeholders.
+                continue
             elif position is None:
                 own.append(_CountPart(len(run)))
             else:
@@ -209,11 +224,11 @@ class FiguresReducer(Reducer):
         return own
 
     def needs_check(self, number: int) -> bool:
-        """Whether :meth:`check_ranking` still wants values of this aggregate."""
+        """Return whether :meth:`check_ranking` still needs to sample values of an aggregate."""
         return self._unchecked[number] > 0
 
     def check_ranking(self, number: int, values: list[Any]) -> None:
-        """Warn if an aggregate ranks numerals as text."""
+        """Warn if an aggregate compares numeric strings as text."""
         figure = self.figures[number]
         some = key_type_warnings.spread(values)
         self._unchecked[number] -= len(some)
@@ -235,7 +250,9 @@ class FiguresReducer(Reducer):
 
     def _make_part(self, key: Any, values: list[Any]) -> _FiguresPart:
         lists = []
-        shared: dict[tuple[Any, ...], list[Any]] = {}  # such a list is made and pickled once
+        # Aggregates with the same input and combiner share a list, which is built and pickled only
+        # once.
+        shared: dict[tuple[Any, ...], list[Any]] = {}
         for number, figure in enumerate(self.figures):
             combiner: Any = figure.reducer if figure.combines else None
             combiner = MEAN if combiner is SUM and figure.position in self._averaged else combiner
@@ -251,7 +268,7 @@ class FiguresReducer(Reducer):
 def _compute(
     figure: Figure, keys: list[Any], cells: list[Any], spans: list[slice]
 ) -> list[Any] | None:
-    """Return an aggregate for each key, of its span of the cells. None if it cannot use them."""
+    """Compute an aggregate for each key from its slice of ``cells``, or return None on failure."""
     if not (kinds := kinds_of(cells)) <= _CELLS:
         return None
     lists = [*map(cells.__getitem__, spans)]
@@ -269,14 +286,14 @@ def _compute(
 
 
 def _by_kind(values: list[Any]) -> list[tuple[type, list[Any]]]:
-    """Return the runs of values that have the same type."""
+    """Split values into runs of the same type, and return each run with its type."""
     if kinds_of(values) == _ROWS:
         return [(tuple, values)]
     return [(kind, list(run)) for kind, run in groupby(values, type)]
 
 
 def _as_function(reducer: Any) -> Callable[[Any, list[Any]], Any]:
-    """Return the quickest way to call a reducer. An iterator that it returns becomes a list."""
+    """Return the fastest callable for a reducer, which converts a returned iterator to a list."""
     if isinstance(reducer, Reducer):
         return reducer.__call__
 
@@ -288,7 +305,7 @@ def _as_function(reducer: Any) -> Callable[[Any, list[Any]], Any]:
 
 
 def _advise(figure: Figure, problem: str) -> str:
-    """Return what to write if a reducer has refused a value."""
+    """Return a hint to append to a reducer's TypeError message, or "" if none applies."""
     if "of type str" in problem and "to a number first" in problem:
         column = f'"{figure.column}"' if figure.column else "…"
         return f". CSV cells are text unless you give types: Csv(…, types={{{column}: float}})"

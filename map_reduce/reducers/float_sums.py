@@ -1,4 +1,4 @@
-"""Adds floats exactly, so that a sum is rounded only once and its order does not matter."""
+"""Adds floats exactly, so that a sum is rounded only once and does not depend on their order."""
 
 from __future__ import annotations
 
@@ -11,18 +11,19 @@ if TYPE_CHECKING:
 
 
 WHOLE_FLOATS = 1 << 53
-"""Floats represent all ints up to this size exactly."""
+"""The magnitude up to which a float can represent every int exactly."""
 
 
 def expand_sum(floats: Sequence[float]) -> tuple[int | Fraction, tuple[float, ...]]:
-    """Return an exact number and some floats that together are the exact sum of ``floats``.
+    """Return a rational number and a few floats whose total is the exact sum of ``floats``.
 
-    ``math.fsum`` returns the sum rounded to the nearest float. After subtracting that, the next
-    call returns the rounding error, and so on.
+    ``math.fsum`` returns the sum rounded to the nearest float. Once that is subtracted, the next
+    call returns the rounding error, and so on until nothing remains.
     """
     if not all(map(math.isfinite, floats)):
         specials = [value for value in floats if not math.isfinite(value)]
-        return 0, (sum(specials),)  # an infinity, or NaN
+        # The sum is an infinity or NaN, whatever the finite values are.
+        return 0, (sum(specials),)
     rest = list(floats)
     parts: list[float] = []
     try:
@@ -35,26 +36,29 @@ def expand_sum(floats: Sequence[float]) -> tuple[int | Fraction, tuple[float, ..
 
 
 def round_sum(exact: int | Fraction, floats: tuple[float, ...]) -> float:
-    """Return the float nearest to the sum, or an infinity if it is out of range."""
+    """Round an exact sum to the nearest float, or to an infinity if it is out of range."""
     if floats and not math.isfinite(floats[0]):
         return floats[0]
     if isinstance(exact, int) and -WHOLE_FLOATS <= exact <= WHOLE_FLOATS:
         try:
             return math.fsum([float(exact), *floats]) + 0.0
         except OverflowError:
-            pass  # an intermediate sum, perhaps not the result
+            # An intermediate sum overflowed, but the final result might not, so retry with
+            # fractions.
+            pass
     return nearest_float(exact + fraction_sum(floats))
 
 
 def fraction_sum(floats: Sequence[float]) -> Fraction:
-    """Return the exact sum as a fraction. This is slow, but cannot overflow."""
-    from fractions import Fraction  # late: needed only if sums leave the range of floats
+    """Return the exact sum of floats as a Fraction. This is slow, but cannot overflow."""
+    # Imported lazily, because it is needed only for sums that exceed the range of floats.
+    from fractions import Fraction
 
     return sum(map(Fraction, floats), Fraction(0))
 
 
 def nearest_float(number: int | Fraction) -> float:
-    """Return the nearest float, or an infinity if the number is out of range."""
+    """Convert a number to the nearest float, or to an infinity if it is out of range."""
     try:
         return float(number)
     except OverflowError:

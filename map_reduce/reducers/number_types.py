@@ -1,4 +1,4 @@
-"""Recognises numpy's numbers, without importing numpy, and the types that are no numbers."""
+"""Recognises NumPy's numeric types without importing NumPy, and lists non-numeric types."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ NOT_ADDABLE = (str, bytes, bytearray, tuple, list, dict, set, frozenset)
 
 @lru_cache(maxsize=1024)
 def is_numpy_integer(kind: Any) -> bool:
-    """Whether this is one of numpy's types of whole numbers. Added directly, True and True would be
-    True, and 200 and 100 of 8 bits would be 44."""
+    """Return whether a type is a NumPy integer or bool type.
+
+    Such values must be converted before they are added. In NumPy, True + True is True, and 200 +
+    100 is 44 in 8 bits.
+    """
     if kind.__module__ != "numpy":
         return False
     is_bool = kind.__name__ in ("bool", "bool_")
@@ -20,12 +23,12 @@ def is_numpy_integer(kind: Any) -> bool:
 
 
 def is_narrow_float(value: Any) -> bool:
-    """Whether this is one of numpy's floats of 16 or 32 bits."""
+    """Return whether a value is a NumPy float16 or float32."""
     return type(value).__module__ == "numpy" and type(value).__name__ in ("float16", "float32")
 
 
 def python_number(value: Any) -> Any:
-    """Return the equal int or float for one of numpy's numbers, and any other value as it is."""
+    """Convert a NumPy number to the equal Python int or float. Return other values unchanged."""
     if isinstance(value, float) or is_narrow_float(value):
         return float(value)
     kind: Any = type(value)

@@ -1,9 +1,9 @@
-"""Implements the median and other quantiles.
+"""Implements the median and quantile reducers.
 
 An exact quantile needs all values, so there is no combiner. The reducer sorts a copy of its list,
-which happens on disk if the values are there, and reads one or two values of it.
+on disk if the list is disk-backed, and then reads one or two values from it.
 
-Pickles of jobs name :func:`quantile` in this module.
+Pickled jobs refer to :func:`quantile` in this module by name.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _ADVICE = "is not a number; filter it out, or convert it to a number first"
 
 
 class Quantile(Reducer):
-    """The value below which the share ``q`` of a key's values lies. See :func:`quantile`."""
+    """The value below which the fraction ``q`` of a key's values lies. See :func:`quantile`."""
 
     combines = False
 
     def __init__(self, name: str, q: Any) -> None:
         super().__init__(name)
         self.q = q
-        # The number as it was written: 0.95 means 19/20, and not the float nearest to that.
+        # Use the number as the user wrote it: 0.95 means exactly 19/20, not the nearest float.
         written: Any = q if isinstance(q, Rational) else Decimal(str(q))
         self._ratio: tuple[int, int] = python_number(written).as_integer_ratio()
 
@@ -48,10 +48,11 @@ class Quantile(Reducer):
         return self.of_sorted(key, self.sort(key, as_list(values)))
 
     def sort(self, key: Any, values: list[Any]) -> list[Any]:
-        """Return a sorted copy of the values, or a list of the first NaN alone if there is one.
+        """Return a sorted copy of the values. If there is a NaN, return a list of only the first
+        NaN.
 
         Raises:
-            TypeError: a value is None, a string or a collection, or two cannot be compared.
+            TypeError: a value is None, a string or a collection, or two values cannot be compared.
         """
         kinds = set(map(type, values))
         examples = []
@@ -66,10 +67,13 @@ class Quantile(Reducer):
         has_numpy = any(kind.__module__ == "numpy" for kind in kinds)
         ordered = values.copy()
         try:
-            for value in examples[1:]:  # the error of less() names both values
+            # Compare one value of each type first, because less() raises an error that shows both
+            # values.
+            for value in examples[1:]:
                 less(python_number(examples[0]), python_number(value))
             ordered.sort(key=python_number if has_numpy else None)
-        except (TypeError, ValueError) as error:  # comparing arrays raises ValueError
+        # Comparing arrays raises ValueError instead of TypeError.
+        except (TypeError, ValueError) as error:
             raise TypeError(
                 f"{self!r}: the values{of_key(key)}, such as {shown(values[0])}, cannot be "
                 f"sorted: {error}"
@@ -77,10 +81,10 @@ class Quantile(Reducer):
         return ordered
 
     def of_sorted(self, key: Any, ordered: list[Any]) -> Any:
-        """Return the quantile of the result of :meth:`sort`.
+        """Return the quantile of a list that :meth:`sort` has returned.
 
         Raises:
-            TypeError: the two nearest values have no value between them.
+            TypeError: the two nearest values cannot be interpolated.
             ValueError: there are no values.
         """
         if not ordered:
@@ -89,7 +93,8 @@ class Quantile(Reducer):
         part, whole = self._ratio
         position = last * part
         if isinstance(python_number(ordered[position // whole]), int | float):
-            position, whole = (last * (part / whole)).as_integer_ratio()  # rounded as by numpy
+            # Compute the position in floating point, so that it is rounded as in NumPy.
+            position, whole = (last * (part / whole)).as_integer_ratio()
         index, part = divmod(position, whole)
         if not part:
             return ordered[index]
@@ -107,7 +112,8 @@ class Quantile(Reducer):
 def _midpoint(low: Any, high: Any) -> Any:
     try:
         return (low + high) / 2
-    except TypeError:  # points in time can be subtracted, but not added
+    except TypeError:
+        # Dates and timestamps can be subtracted, but not added.
         return low + (high - low) / 2
 
 
@@ -126,12 +132,12 @@ def _interpolate(low: Any, high: Any, part: int, whole: int) -> Any:
 
 
 class _Median(Quantile):
-    """The middle value of a key, or the mean of the middle two (``statistics.median``).
+    """The median of a key's values: the middle one, or the mean of the middle two.
 
-    NaN if any value is NaN.
+    This matches ``statistics.median``. The result is NaN if any value is NaN.
 
     Raises:
-        TypeError: a value is None, a string or a collection, or two cannot be compared.
+        TypeError: a value is None, a string or a collection, or two values cannot be compared.
     """
 
     __repr__ = Reducer.__repr__
@@ -139,7 +145,7 @@ class _Median(Quantile):
 
 
 def quantile(q: float | Rational | Decimal) -> Reducer:
-    """Return a reducer that gives the exact quantile ``q`` of a key's values.
+    """Return a reducer that computes the exact quantile ``q`` of a key's values.
 
     It interpolates linearly between values, as ``numpy.quantile`` does by default. The result is
     NaN if any value is NaN.
@@ -148,7 +154,7 @@ def quantile(q: float | Rational | Decimal) -> Reducer:
     1.5
 
     Args:
-        q: from 0, the smallest value, to 1, the largest. 0.5 is the :data:`median`.
+        q: a number from 0 (the smallest value) to 1 (the largest). 0.5 is the :data:`median`.
 
     Raises:
         FunctionError: ``q`` is not a number from 0 to 1.

@@ -1,7 +1,7 @@
-"""Implements the reducers that :mod:`map_reduce.reducers` offers.
+"""Implements the built-in reducers that :mod:`map_reduce.reducers` exports.
 
-Pickles of jobs and of map outputs name :func:`named`, ``_Top`` and the subclasses of :class:`Part`
-in this module, so these keep their names and their place.
+Pickled jobs and map outputs refer to :func:`named`, ``_Top`` and the subclasses of :class:`Part` in
+this module by name, so these must not be renamed or moved.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ _NEVER_MISSING = PLAIN | {tuple}
 
 
 class Part:
-    """A partial result of a combiner. It replaces some of a key's values, but is not a value."""
+    """A combiner's partial result, which replaces some of a key's values but is not itself a
+    value."""
 
     __slots__ = ("content",)
 
@@ -75,21 +76,22 @@ class Part:
 
 
 class Left(Part):
-    """Values that were left as they are, because combining them failed. The reducer says why."""
+    """Values that were left uncombined because the combiner failed. The reducer reports the
+    error."""
 
 
 class SeveralValues(list[Any]):
-    """A result of a combiner that replaces a key's values by these, and not by one."""
+    """A combiner result that replaces a key's values with several values instead of one."""
 
 
 class Reducer:
-    """A ready-made ``reduce`` function.
+    """A built-in ``reduce`` function.
 
     Attributes:
-        name: its name in ``map_reduce.reducers``.
-        combines: whether it has a combiner.
-        plain: whether a combined value is a normal value, so that the reducer can be used as
-            ``combine`` with the user's own reduce function.
+        name: the reducer's name in ``map_reduce.reducers``.
+        combines: whether the reducer has a combiner.
+        plain: whether a combined value is an ordinary value, so that the reducer can be passed as
+            ``combine`` together with your own reduce function.
     """
 
     combines = True
@@ -107,45 +109,47 @@ class Reducer:
 
     @property
     def calls_functions(self) -> bool:
-        """Whether its last call for a key can call a reduce function of the user."""
+        """Whether the final call for a key can call a user-defined reduce function."""
         return not self.combines
 
     @property
     def has_user_code(self) -> bool:
-        """Whether a call can run any code of the user, such as a key function or a subclass."""
+        """Whether calling the reducer can run user code, such as a key function or a subclass."""
         return not type(self).__module__.startswith(f"{__package__}.")
 
     @property
     def has_small_parts(self) -> bool:
-        """Whether its combiner always leaves far fewer objects than it gets."""
+        """Whether the combiner always produces far fewer objects than it receives."""
         return self.combines
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
-        """The result for a key.
+        """Reduce a key's values, and return the result.
 
         Raises:
-            TypeError, ValueError: a value has an unsuitable type; the error names key and value.
+            TypeError, ValueError: a value has an unsuitable type. The message shows the key and
+                value.
         """
         raise NotImplementedError
 
     def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
-        """The results for several keys, or None if each needs a call of its own."""
+        """Return the results for several keys, or None if each key needs a separate call."""
         return None
 
     def combine(self, key: Any, values: Sequence[Any]) -> Any:
-        """One value that replaces these. There must be at least one."""
+        """Combine a non-empty sequence of values into one value that replaces them."""
         try:
             return self._combine(key, values)
         except (MemoryError, OSError):
             raise
-        except Exception:  # noqa: BLE001  a class's own < or == can raise anything
+        except Exception:  # noqa: BLE001
+            # A user-defined < or == can raise any exception.
             return Left(list(values))
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:
         raise NotImplementedError
 
     def wrong(self, key: Any, value: Any, what: str) -> TypeError:
-        """Return the error for a value that the reducer cannot use."""
+        """Return the TypeError for a value that the reducer cannot use. ``what`` says why."""
         return TypeError(
             f"{self!r}: the value {shown(value)}{of_key(key)}, of type "
             f"{type(value).__name__}, {what}"
@@ -153,13 +157,15 @@ class Reducer:
 
 
 def of_key(key: Any) -> str:
-    """Return the words that name a key; none for the empty one of ``aggregate`` without ``by``."""
+    """Return " of key …" for a message, or "" for the empty key of ``aggregate`` without ``by``."""
     return "" if type(key) is tuple and not key else f" of key {shown(key)}"
 
 
 def _flatten(values: Iterable[Any]) -> list[Any]:
-    """Return the values, with each :class:`Left` replaced by the values in it. A list without one
-    is not copied."""
+    """Return the values with each :class:`Left` replaced by its contents.
+
+    A list that contains no :class:`Left` is not copied.
+    """
     values = as_list(values)
     if Left not in (kinds_of(values) if type(values) is list else map(type, values)):
         return values
@@ -173,8 +179,11 @@ def _flatten(values: Iterable[Any]) -> list[Any]:
 
 
 def _has_natural_order(values: Iterable[Any]) -> bool:
-    """Return whether the values are a list in memory, of one plain type or of floats without a NaN.
-    Python's own comparisons are right for these, so they need no checks."""
+    """Return whether Python's own comparisons order the values correctly, with no further checks.
+
+    This holds for an in-memory list whose values all have one plain type, or are all non-NaN
+    floats.
+    """
     if type(values) is not list:
         return False
     kinds = kinds_of(values)
@@ -184,8 +193,11 @@ def _has_natural_order(values: Iterable[Any]) -> bool:
 
 
 def _simple_sum(values: list[Any]) -> Any:
-    """Return the exact sum of only ints or only Decimals, or the rounded exact sum of only floats.
-    None if the values are anything else, or if they have no such sum."""
+    """Return the sum of a list of only ints, only Decimals or only floats.
+
+    The sum is exact, and a float sum is rounded only once. Return None for any other list, if a
+    Decimal sum would be rounded, or if a float sum is not finite.
+    """
     kinds = kinds_of(values)
     if kinds == _DECIMALS:
         return add_unrounded(values)
@@ -199,16 +211,16 @@ def _simple_sum(values: list[Any]) -> Any:
 
 
 def named(name: str) -> Any:
-    """Return the reducer with this name. Reducers are pickled as their names."""
+    """Return the built-in reducer with the given name. Reducers are pickled by name."""
     return getattr(importlib.import_module("map_reduce.reducers"), name)
 
 
 class _Total(NamedTuple):
-    """The exact sum of some values, and their number.
+    """The exact sum and the count of some values.
 
-    ``exact`` is the sum of the ints (a Fraction if it includes floats that overflow). ``floats``
-    are several floats that together are the sum of the floats, or None if there were none.
-    ``others`` are all other values, in order; a run of Decimals there stands for several.
+    ``exact`` is the sum of the ints, or a Fraction if it includes floats whose sum overflows.
+    ``floats`` are a few floats whose total is the exact sum of all floats, or None if there were no
+    floats. ``others`` are all remaining values in order, where a run represents several Decimals.
     """
 
     values: int
@@ -218,11 +230,11 @@ class _Total(NamedTuple):
 
 
 class _TotalPart(Part):
-    """A part with the fields of a :class:`_Total`."""
+    """A partial result for ``sum`` and ``mean``, which holds the fields of a :class:`_Total`."""
 
 
 def _add_up(values: Sequence[Any]) -> _Total:
-    """Return the exact sum of values and of partial sums."""
+    """Return the exact total of a mix of values and partial sums."""
     kinds = kinds_of(values)
     if kinds <= _INTS:
         return _Total(len(values), sum(values), None, ())
@@ -263,7 +275,8 @@ def _add_up(values: Sequence[Any]) -> _Total:
 
 
 def _add_up_early(values: Sequence[Any]) -> _Total:
-    """Return :func:`_add_up` for a combiner, with runs in place of Decimals."""
+    """Like :func:`_add_up`, but for combiners: consecutive Decimals are replaced by compact
+    runs."""
     total = _add_up(_flatten(values))
     if len(total.others) < RUN_LENGTH_MIN:
         return total
@@ -277,8 +290,11 @@ def _add_up_early(values: Sequence[Any]) -> _Total:
 
 
 def _add_up_all(values: Iterable[Any]) -> _Total:
-    """Return :func:`_add_up` of values that can be larger than memory. In that case, the values
-    without an exact sum are not kept, but read again whenever they are needed."""
+    """Like :func:`_add_up`, but for values that might not fit in memory.
+
+    For such values, those that cannot be summed exactly are not stored, but are read again on
+    demand.
+    """
     if type(values) is list or not isinstance(values, list | LazyValues):
         return _add_up(_flatten(values))
 
@@ -295,8 +311,10 @@ def _add_up_all(values: Iterable[Any]) -> _Total:
 
 
 def _widen_floats(total: _Total) -> _Total:
-    """Return the total with numpy's floats of 16 and 32 bits among its floats, if it also has other
-    numbers. Added directly, these would be rounded to as few bits."""
+    """Convert a total's NumPy float16 and float32 values to floats, if it also has other numbers.
+
+    Adding them directly would round the whole sum to their low precision.
+    """
     if total.values == len(total.others) or not any(map(is_narrow_float, total.others)):
         return total
     rest = _TotalPart((total.values - len(total.others), total.exact, total.floats, ()))
@@ -308,8 +326,11 @@ def _widen_floats(total: _Total) -> _Total:
 
 
 def _enough_digits(total: _Total) -> AbstractContextManager[object]:
-    """Return a context in which Decimals are added exactly, if one of them has more digits than the
-    current precision. A column of Parquet can have 38 or 76, but Python rounds to 28 by default."""
+    """Return a decimal context that is precise enough to add a total's Decimals exactly.
+
+    The context changes only if a value has more digits than the current precision. A Parquet column
+    can have 38 or 76 digits, whereas Python rounds to 28 by default.
+    """
 
     def numbers() -> Iterator[decimal.Decimal]:
         decimals = (value for value in total.others if isinstance(value, decimal.Decimal))
@@ -330,7 +351,7 @@ def _enough_digits(total: _Total) -> AbstractContextManager[object]:
 
 
 class _Adding(Reducer):
-    """The common code of sums and means."""
+    """The base class of the ``sum`` and ``mean`` reducers."""
 
     def __call__(self, key: object, values: Iterable[Any]) -> Any:
         if type(values) is list and (added := _simple_sum(values)) is not None:
@@ -357,7 +378,8 @@ class _Adding(Reducer):
 
     def _add(self, key: Any, total: _Total) -> Any:
         added = None
-        if total.values > len(total.others):  # there are numbers
+        # If there are any ints or floats, start from their sum.
+        if total.values > len(total.others):
             added = total.exact if total.floats is None else round_sum(total.exact, total.floats)
         for value in total.others:
             try:
@@ -374,11 +396,11 @@ class _Adding(Reducer):
 class _Sum(_Adding):
     """The sum of a key's values.
 
-    Ints are added exactly, also those of numpy. If there are floats, the result is the float
-    nearest to the exact sum (``math.fsum``): NaN if any value is NaN, and infinite if it is out of
-    range. Other values that can be added (decimals, fractions, timedeltas, arrays) are added with
-    ``+``, in the order of the sequential run. Decimals that are longer than the precision of the
-    decimal context are added with as many digits as they need.
+    Ints, including NumPy ints, are added exactly. If there are floats, the result is the float
+    nearest to the exact sum (``math.fsum``). It is NaN if any value is NaN, and infinite if it is
+    out of range. Other values that support addition (decimals, fractions, timedeltas, arrays) are
+    added with ``+``, in the same order as in a sequential run. Decimals that exceed the precision
+    of the decimal context are added with as many digits as they need.
 
     These other values are not combined before the shuffle. For arrays, pass your own ``combine=``.
 
@@ -402,26 +424,28 @@ class _Sum(_Adding):
 
 
 class _Mean(_Adding):
-    """The arithmetic mean of a key's values: their :data:`sum` divided by their number.
+    """The arithmetic mean of a key's values: their :data:`sum` divided by their count.
 
-    If all values have the same non-standard real type, such as numpy's ``float16``, the result is
+    If all values have the same non-standard real type, such as NumPy's ``float16``, the result is
     as exact as that type allows (``statistics.mean``).
 
     Raises:
-        TypeError: see :data:`sum`; or the sum cannot be divided by a number.
+        TypeError: as for :data:`sum`, or if the sum cannot be divided by a number.
     """
 
     def _result(self, key: Any, total: _Total) -> Any:
         kinds = set(map(type, total.others))
         alike = len(kinds) == 1 and len(total.others) == total.values
         if alike and issubclass(kind := kinds.pop(), Real) and kind.__name__ != "timedelta64":
-            from statistics import mean  # late: few jobs need it
+            # Imported lazily, because few jobs need it.
+            from statistics import mean
 
             return mean(total.others)
         added = self._add(key, total)
         if total.floats is not None and not total.others and math.isinf(added):
             floats = total.floats
-            if not floats or math.isfinite(floats[0]):  # only the sum is out of range
+            # If all values are finite, only their sum overflowed, so divide the exact sum instead.
+            if not floats or math.isfinite(floats[0]):
                 return nearest_float((total.exact + fraction_sum(floats)) / total.values)
         return added / total.values
 
@@ -430,7 +454,7 @@ class _Mean(_Adding):
 
 
 class _Count(Reducer):
-    """The number of a key's values. Each value is replaced by 1 before grouping."""
+    """The number of values for a key. Each value is replaced by 1 before grouping."""
 
     def __call__(self, key: object, values: Iterable[Any]) -> int:
         if type(values) is list and _CountPart not in kinds_of(values):
@@ -442,11 +466,15 @@ class _Count(Reducer):
 
 
 class _CountPart(Part):
-    """A number of values. Only a dict of reducers needs it: its other reducers need the values."""
+    """A partial result for ``count``, which holds a number of values.
+
+    It is needed only if ``count`` shares its values with other reducers, as in a dict of reducers,
+    because the values then cannot be replaced by 1.
+    """
 
 
 class _Extreme(Reducer):
-    """The common code of :data:`min` and :data:`max`."""
+    """The base class of the :data:`min` and :data:`max` reducers."""
 
     plain = True
     _extreme: Callable[..., Any]
@@ -464,7 +492,8 @@ class _Extreme(Reducer):
                 if is_nan(value):
                     return value
         try:
-            if type(values) is not list:  # on disk
+            # Reduce a disk-backed list batch by batch, because it might not fit in memory.
+            if type(values) is not list:
                 values = list(map(self._choose, in_batches(values)))
             return self._choose(values)
         except IncomparableError as error:
@@ -481,7 +510,7 @@ class _Min(_Extreme):
     """The smallest of a key's values, or NaN if any value is NaN. In a tie, the first wins.
 
     Raises:
-        TypeError: a value is None, or two cannot be compared.
+        TypeError: a value is None, or two values cannot be compared.
     """
 
     _extreme = staticmethod(min)
@@ -491,14 +520,14 @@ class _Max(_Extreme):
     """The largest of a key's values, or NaN if any value is NaN. In a tie, the first wins.
 
     Raises:
-        TypeError: a value is None, or two cannot be compared.
+        TypeError: a value is None, or two values cannot be compared.
     """
 
     _extreme = staticmethod(max)
 
 
 class _Top(Reducer):
-    """The ``k`` largest or smallest of a key's values, as a list, the best first.
+    """A list of a key's ``k`` largest or smallest values, starting with the most extreme.
 
     See :func:`top` and :func:`bottom`.
     """
@@ -552,13 +581,13 @@ class _Top(Reducer):
 
 
 class _TopPart(Part):
-    """The best of some values, the best first."""
+    """A partial result for ``top`` and ``bottom``, which holds the best values so far, in order."""
 
 
 def top(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
-    """Return a reducer that gives the ``k`` largest values, in descending order.
+    """Return a reducer that selects the ``k`` largest values, in descending order.
 
-    Equal values stay in the order of the sequential run.
+    Equal values keep the order that they would have in a sequential run.
 
     >>> reducers.top(2)("Rome", [5, 1, 3])
     [5, 3]
@@ -574,7 +603,7 @@ def top(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
 
 
 def bottom(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
-    """Return a reducer that gives the ``k`` smallest values, in ascending order.
+    """Return a reducer that selects the ``k`` smallest values, in ascending order.
 
     See :func:`top` for the arguments.
 
@@ -585,7 +614,7 @@ def bottom(k: int, key: Callable[[Any], Any] | None = None) -> Reducer:
 
 
 class _First(Reducer):
-    """A key's first value, in the order of the sequential run."""
+    """A key's first value, in the order of a sequential run."""
 
     plain = True
 
@@ -597,7 +626,7 @@ class _First(Reducer):
 
 
 class _Last(Reducer):
-    """A key's last value, in the order of the sequential run."""
+    """A key's last value, in the order of a sequential run."""
 
     plain = True
 
@@ -610,7 +639,7 @@ class _Last(Reducer):
 
 
 class _Collect(Reducer):
-    """All of a key's values, as a list, in the order of the sequential run."""
+    """A list of all of a key's values, in the order of a sequential run."""
 
     combines = False
 
@@ -619,7 +648,7 @@ class _Collect(Reducer):
 
 
 class _Distinct(Reducer):
-    """A key's distinct values, as a list, in the order in which they first occur.
+    """A list of a key's distinct values, in order of first occurrence.
 
     Among equal values, such as ``1`` and ``1.0``, the first is kept. All NaNs count as equal.
 
@@ -654,7 +683,7 @@ class _Distinct(Reducer):
 
 
 class _CountDistinct(_Distinct):
-    """The number of a key's distinct values. See :data:`distinct`.
+    """The number of distinct values for a key. See :data:`distinct`.
 
     All distinct values are kept in memory until they are counted.
     """
@@ -666,11 +695,14 @@ class _CountDistinct(_Distinct):
 
 
 class _DistinctPart(Part):
-    """Different values."""
+    """A partial result for ``distinct`` and ``count_distinct``, which holds the distinct values."""
 
 
 def _plain_items(values: Iterable[Any]) -> list[Any] | None:
-    """Return the values of a list in memory, with those in its parts, if all have plain types."""
+    """Return the values of an in-memory list, with partial results expanded into their values.
+
+    Return None if the list is disk-backed, or if any value's type is not in ``PLAIN``.
+    """
     if type(values) is not list:
         return None
     if _DistinctPart not in (kinds := kinds_of(values)):
@@ -682,7 +714,7 @@ def _plain_items(values: Iterable[Any]) -> list[Any] | None:
 
 
 def _identity(value: Any) -> Any:
-    """An object that is equal for equal values. NaNs are equal here, also inside tuples."""
+    """Return a deduplication key for a value. All NaNs get the same key, even inside tuples."""
     kind = type(value)
     if kind in PLAIN:
         return value
@@ -695,7 +727,7 @@ def _identity(value: Any) -> Any:
 
 
 class _Nan:
-    """Represents every NaN."""
+    """The type of the sentinel that represents every NaN when values are deduplicated."""
 
 
 _NAN = _Nan()
