@@ -38,8 +38,8 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
         case ready_made._Distinct():
             return [[ready_made._DistinctPart(values)] for values in groups.distinct()]
         case dicts._DictReducer():
-            shares = [_combine(part, keys, groups) for part in reducer.parts.values()]
-            return [[dicts._DictPart(parts)] for parts in zip(*shares, strict=True)]
+            by_reducer = [_combine(part, keys, groups) for part in reducer.parts.values()]
+            return [[dicts._DictPart(parts)] for parts in zip(*by_reducer, strict=True)]
     return groups.values()
 
 
@@ -48,19 +48,20 @@ def condense_figures(
 ) -> list[Any]:
     """Return one partial result per key for a set of aggregates, all of which must have
     combiners."""
-    shares: list[list[list[Any]]] = [[] for _ in reducer.figures]
+    by_aggregate: list[list[list[Any]]] = [[] for _ in reducer.figures]
+    # Process the aggregates in column order, because selecting a column sorts it again.
     by_column = sorted(enumerate(reducer.figures), key=lambda one: one[1].position or 0)
-    for number, figure in by_column:  # the groups sort each chosen column anew
+    for number, figure in by_column:
         groups.choose(figure.position or 0, figure.skips_none)
         if reducer.needs_check(number):
-            some = groups.rows(keys, 0, figures.CHECKED_VALUES_MAX)[1]
-            reducer.check_ranking(number, [value for value in some if value is not None])
+            sample = groups.rows(keys, 0, figures.CHECKED_VALUES_MAX)[1]
+            reducer.check_ranking(number, [value for value in sample if value is not None])
         condensed = condense(figure.reducer, keys, groups)
-        shares[number] = [
+        by_aggregate[number] = [
             [figure.reducer.combine(key, own)] if len(own) > FEW_VALUES else own if count else []
             for key, own, count in zip(keys, condensed, groups.counts(), strict=True)
         ]
-    return [figures._FiguresPart(lists) for lists in zip(*shares, strict=True)]
+    return [figures._FiguresPart(lists) for lists in zip(*by_aggregate, strict=True)]
 
 
 def _combine(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[Any]:

@@ -100,7 +100,8 @@ def add_unrounded(numbers: list[Decimal]) -> Decimal | None:
     as well as for their sum.
     """
     flags = decimal.getcontext().flags
-    was_rounded, flags[decimal.Rounded] = flags[decimal.Rounded], False
+    was_rounded = flags[decimal.Rounded]
+    flags[decimal.Rounded] = False
     try:
         # Unary plus applies the context's precision, and so sets the flag for a value that is too
         # long.

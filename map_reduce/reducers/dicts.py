@@ -64,8 +64,9 @@ class _DictReducer(Reducer):
                 ordered = part.sort(key, own) if ordered is None else ordered
                 results[name] = part.of_sorted(key, ordered)
             else:
-                is_ready_made = type(part).__module__.startswith(f"{__package__}.")
-                results[name] = part(key, own if is_ready_made else as_list(own).copy())
+                is_builtin = type(part).__module__.startswith(f"{__package__}.")
+                # A user function gets a copy, because it might modify the list.
+                results[name] = part(key, own if is_builtin else as_list(own).copy())
         return results
 
     def _combine(self, key: Any, values: Sequence[Any]) -> Any:

@@ -230,9 +230,9 @@ class FiguresReducer(Reducer):
     def check_ranking(self, number: int, values: list[Any]) -> None:
         """Warn if an aggregate compares numeric strings as text."""
         figure = self.figures[number]
-        some = key_type_warnings.spread(values)
-        self._unchecked[number] -= len(some)
-        cells = (value for value in some if not isinstance(value, Part))
+        sample = key_type_warnings.spread(values)
+        self._unchecked[number] -= len(sample)
+        cells = (value for value in sample if not isinstance(value, Part))
         where = f"the aggregate {figure.name!r}"
         key_type_warnings.tell(key_type_warnings.check_ranking(cells, figure.column or None, where))
 
@@ -243,9 +243,9 @@ class FiguresReducer(Reducer):
             return self._make_part(key, list(values))
         parts = SeveralValues()
         for kind, run in groupby(values, type):
-            for some in in_batches(run, ROWS_PER_PART_MAX):
-                is_worth_it = kind is tuple and len(some) >= ROWS_PER_PART_MIN
-                parts += [self._make_part(key, some)] if is_worth_it else some
+            for batch in in_batches(run, ROWS_PER_PART_MAX):
+                is_worth_it = kind is tuple and len(batch) >= ROWS_PER_PART_MIN
+                parts += [self._make_part(key, batch)] if is_worth_it else batch
         return parts
 
     def _make_part(self, key: Any, values: list[Any]) -> _FiguresPart:

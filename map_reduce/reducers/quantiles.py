@@ -119,16 +119,16 @@ def _midpoint(low: Any, high: Any) -> Any:
 
 def _interpolate(low: Any, high: Any, part: int, whole: int) -> Any:
     """Return the value that lies ``part / whole`` of the way from ``low`` to ``high``."""
-    share = part / whole
+    fraction = part / whole
     if isinstance(low, int | float) and isinstance(high, int | float):
         distance = high - low
         if not math.isfinite(distance):
-            return low * (1 - share) + high * share
-        # Starting from the nearer value keeps the rounded result between the two.
-        return low + distance * share if share < 0.5 else high - distance * (1 - share)
+            return low * (1 - fraction) + high * fraction
+        # Start from the nearer value, so that the rounded result stays between the two.
+        return low + distance * fraction if fraction < 0.5 else high - distance * (1 - fraction)
     if isinstance(low, Real | Decimal) and type(low).__module__ != "numpy":
         return (low * (whole - part) + high * part) / whole
-    return low + (high - low) * share
+    return low + (high - low) * fraction
 
 
 class _Median(Quantile):

@@ -270,8 +270,8 @@ def _add_up(values: Sequence[Any]) -> _Total:
             others.append(value)
     if not has_floats:
         return _Total(count, exact, None, tuple(others))
-    overflown, expansion = expand_sum(floats)
-    return _Total(count, exact + overflown, expansion, tuple(others))
+    overflow, expansion = expand_sum(floats)
+    return _Total(count, exact + overflow, expansion, tuple(others))
 
 
 def _add_up_early(values: Sequence[Any]) -> _Total:
@@ -564,7 +564,10 @@ class _Top(Reducer):
     def _best(self, key: Any, values: list[Any]) -> list[Any]:
         flat: list[Any] = []
         for value in _flatten(values):
-            flat.extend(value.content) if type(value) is _TopPart else flat.append(value)
+            if type(value) is _TopPart:
+                flat.extend(value.content)
+            else:
+                flat.append(value)
         ranks = flat if self.key is None else list(map(self.key, flat))
         if not (kinds_of(ranks) <= _NEVER_MISSING or _has_natural_order(ranks)):
             for value, rank in zip(flat, ranks, strict=True):
