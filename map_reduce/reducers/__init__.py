@@ -4,36 +4,37 @@
 >>> with ServerInterface() as server:                             # doctest: +SKIP
 ...     job = server.startup("logs/*.gz", sizes_by_path, reducers.sum)
 
-Each is a function ``reduce(key, values)``. A direct call gives the same result as a job:
+Each reducer is a function ``reduce(key, values)``. Calling it directly gives the same result as
+using it in a job:
 
-    sum, count, mean         numbers; how many values there are
-    median, quantile(0.95)   exact, also of more values than fit in memory
+    sum, count, mean         the sum, the number of values, and the arithmetic mean
+    median, quantile(0.95)   exact, even if the values do not fit in memory
     stdev                    the sample standard deviation
     min, max                 the smallest and the largest value
-    top(3), bottom(3)        the three largest or smallest, in order; also by a key function
-    first, last              in the order of the sequential run
-    distinct                 the different values; count_distinct how many there are
-    collect                  all values, in the order of the sequential run
+    top(3), bottom(3)        the three largest or smallest, in order, optionally by a key function
+    first, last              the first and last value, in the order of a sequential run
+    distinct                 the distinct values; count_distinct returns their number
+    collect                  all values, in the order of a sequential run
 
-A dict of reducers, such as ``{"orders": count, "total": sum}``, gives a dict of results for each
-key. :func:`as_reducer` turns it into one function.
+A dict of reducers, such as ``{"orders": count, "total": sum}``, produces a dict of results for each
+key. :func:`as_reducer` turns such a dict into a single function.
 
 A reducer whose result is smaller than its values has a *combiner*: ``combine(key, values)`` returns
-one value that replaces them. If a result could be mistaken for a value (a list of the top three,
-when the values are lists), it is a :class:`Part` of its own class, and the reducer's last call
-unpacks it. So parts and values can be mixed freely and repeatedly, and **the result does not depend
-on how a job was split**:
+one value that replaces them. If a partial result could be mistaken for a value (such as a list of
+the top three, when the values are lists), it is wrapped in a subclass of :class:`Part`, which the
+reducer's final call unwraps. Partial results and values can therefore be combined in any mix, any
+number of times, and **the result does not depend on how a job was split**:
 
-- sums of ints are exact. Sums of floats are also exact, and rounded only once at the end
-  (``math.fsum``). Partial sums are kept as several floats that are exact together.
-- the smallest and largest values are chosen by a total order (``util/ordering.py``). Among equal
-  values, the first in the sequential run is chosen.
-- values that cannot be combined exactly (decimals and arrays, which are rounded at each addition)
-  are not combined, but added up in order.
+- Sums of ints are exact. Sums of floats are also exact, and are rounded only once at the end
+  (``math.fsum``). A partial sum is stored as several floats whose total is exact.
+- The smallest and largest values are selected by a total order (``util/ordering.py``). Among equal
+  values, the one that comes first in a sequential run wins.
+- Values that cannot be combined exactly (decimals and arrays, which are rounded at each addition)
+  are not combined, but are added in order.
 
-A combiner never fails because of its values: it leaves bad ones as they are, and the reducer raises
-the error for the key, however the job was split. ``count`` ignores the values, so they are replaced
-before grouping (``execution/functions.py``).
+A combiner never fails because of its values. It passes bad values through unchanged, and the
+reducer raises the error for the key, however the job was split. ``count`` ignores the values, so
+they are replaced before grouping (``execution/functions.py``).
 
 The script builds these reducers, and workers call them. To read the source, start with
 ``ready_made.py``.

@@ -28,8 +28,7 @@ def in_batches(values: Iterable[Any], size: int = BATCH_SIZE) -> Iterable[list[A
 
 
 class LazyValues:
-    """An iterable of known length that calls ``read`` to regenerate its values for each
-    iteration."""
+    """A sized iterable that calls ``read`` to regenerate its values for each iteration."""
 
     def __init__(self, read: Callable[[], Iterator[Any]], length: int) -> None:
         self._read = read

@@ -20,8 +20,7 @@ FEW_VALUES = 4
 
 
 def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[list[Any]]:
-    """Return, for each key, a short list that is equivalent to its values for a combining
-    reducer."""
+    """Condense each key's values to a short, equivalent list. The reducer must have a combiner."""
     match reducer:
         case ready_made._Sum():
             return list(map(_to_addends, groups.totals()))
@@ -46,8 +45,7 @@ def condense(reducer: Reducer, keys: list[Any], groups: CompiledGroups) -> list[
 def condense_figures(
     reducer: figures.FiguresReducer, keys: list[Any], groups: CompiledGroups
 ) -> list[Any]:
-    """Return one partial result per key for a set of aggregates, all of which must have
-    combiners."""
+    """Return one partial result per key for several aggregates, which must all have combiners."""
     by_aggregate: list[list[list[Any]]] = [[] for _ in reducer.figures]
     # Process the aggregates in column order, because selecting a column sorts it again.
     by_column = sorted(enumerate(reducer.figures), key=lambda one: one[1].position or 0)

@@ -56,8 +56,7 @@ class DecimalRun(NamedTuple):
 
 
 class WrittenRun(NamedTuple):
-    """Consecutive Decimal values of a key, stored as a space-separated string along with their
-    sums."""
+    """Consecutive Decimal values of a key, stored as a space-separated string with their sums."""
 
     length: int
     total: Decimal
@@ -75,8 +74,10 @@ RUNS = frozenset((DecimalRun, WrittenRun))
 
 
 def pack_run(numbers: Sequence[Decimal]) -> tuple[Any, ...]:
-    """Return a tuple with one run for the Decimals, or the Decimals themselves if few or
-    unusual."""
+    """Compact Decimals into a single run, returned in a tuple.
+
+    If there are too few, or their sum is a special case, return the Decimals themselves instead.
+    """
     if len(numbers) < RUN_LENGTH_MIN:
         return tuple(numbers)
     # to_sci_string gives the same result as str, but is faster.
@@ -122,8 +123,7 @@ def add_each(lists: list[list[Decimal]]) -> list[Decimal]:
 
 
 def unpack_runs(values: tuple[Any, ...] | LazyValues, start: Any) -> LazyValues:
-    """Expand the runs in ``values``, so that adding the results to ``start`` in order gives their
-    sum.
+    """Replace the runs in ``values`` with Decimals that can be added to ``start`` in order.
 
     Each run is replaced by its sum, or by its individual Decimals if any addition might be rounded.
     """
@@ -148,8 +148,7 @@ def to_decimal(units: int, places: int) -> Decimal:
 
 
 def _is_never_rounded(values: tuple[Any, ...] | LazyValues, start: Any) -> bool:
-    """Return whether all values are Decimals, and even their absolute values sum without
-    rounding."""
+    """Return whether all values are Decimals whose absolute values sum without rounding."""
     context = decimal.getcontext().copy()
     # With ROUND_FLOOR, 1 + -1 is -0, so even exact sums depend on how the values are grouped.
     if type(start) is not int or context.rounding == decimal.ROUND_FLOOR:

@@ -149,8 +149,7 @@ def _rounded_root(numerator: int, denominator: int, as_decimal: bool) -> float |
 
 
 class _Stdev(Reducer):
-    """The sample standard deviation of a key's values (``statistics.stdev``), or None for one
-    value.
+    """The sample standard deviation of a key's values (``statistics.stdev``); None for one value.
 
     The result is computed exactly and rounded once: to a Decimal if there are Decimals, and
     otherwise to a float. It is NaN if any value is NaN or infinite.

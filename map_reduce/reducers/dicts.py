@@ -74,8 +74,7 @@ class _DictReducer(Reducer):
         return _DictPart(tuple(part.combine(key, as_list(own)) for part, own in pairs))
 
     def _values_of_each(self, values: Sequence[Any]) -> list[Any]:
-        """Return each reducer's values, with every ``_DictPart`` replaced by that reducer's
-        entry."""
+        """Return each reducer's values, replacing a ``_DictPart`` with that reducer's entry."""
         if not self.combines or _DictPart not in map(type, values):
             return [values] * len(self.parts)
         return [_shares(values, index) for index in range(len(self.parts))]

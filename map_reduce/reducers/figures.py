@@ -53,7 +53,9 @@ CHECKED_VALUES_MAX = 1024
 """Approximate number of values that a worker checks for numeric strings per ranking aggregate."""
 
 ROWS_AT_ONCE_MAX = 1 << 18
-"""Maximum total number of rows to reduce in bulk. Reducing more key by key keeps progress visible.
+"""Maximum total number of rows to reduce in bulk.
+
+Beyond this, groups are reduced one at a time, so that the task can report its progress.
 """
 
 NO_ROW = None
@@ -96,8 +98,7 @@ class Figure(NamedTuple):
 
 
 class FigureWithNone(NamedTuple):
-    """A (column, reducer) argument for ``aggregate`` whose reducer also receives None, as in a
-    job."""
+    """A (column, reducer) argument for ``aggregate`` whose reducer also receives None values."""
 
     source: Any
     reducer: Any
@@ -170,8 +171,7 @@ class FiguresReducer(Reducer):
         return results
 
     def reduce_at_once(self, keys: list[Any], groups: list[list[Any]]) -> list[Any] | None:
-        """Reduce many groups in bulk, one aggregate at a time, which is much faster for small
-        groups.
+        """Reduce many groups in bulk, one aggregate at a time. This is fast for small groups.
 
         The results are the same as from one call per key. Return None if the caller must make those
         calls instead, for example because user code could run, or a call might warn or raise an

@@ -48,8 +48,7 @@ class Quantile(Reducer):
         return self.of_sorted(key, self.sort(key, as_list(values)))
 
     def sort(self, key: Any, values: list[Any]) -> list[Any]:
-        """Return a sorted copy of the values. If there is a NaN, return a list of only the first
-        NaN.
+        """Return a sorted copy of the values, or a list of just the first NaN if there is one.
 
         Raises:
             TypeError: a value is None, a string or a collection, or two values cannot be compared.

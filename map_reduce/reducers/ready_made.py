@@ -63,8 +63,7 @@ _NEVER_MISSING = PLAIN | {tuple}
 
 
 class Part:
-    """A combiner's partial result, which replaces some of a key's values but is not itself a
-    value."""
+    """A combiner's partial result, which replaces some of a key's values but is not a value."""
 
     __slots__ = ("content",)
 
@@ -76,8 +75,7 @@ class Part:
 
 
 class Left(Part):
-    """Values that were left uncombined because the combiner failed. The reducer reports the
-    error."""
+    """Values left uncombined because the combiner failed. The reducer reports the error."""
 
 
 class SeveralValues(list[Any]):
@@ -275,8 +273,7 @@ def _add_up(values: Sequence[Any]) -> _Total:
 
 
 def _add_up_early(values: Sequence[Any]) -> _Total:
-    """Like :func:`_add_up`, but for combiners: consecutive Decimals are replaced by compact
-    runs."""
+    """Like :func:`_add_up`, but for combiners: compact consecutive Decimals into runs."""
     total = _add_up(_flatten(values))
     if len(total.others) < RUN_LENGTH_MIN:
         return total

@@ -45,8 +45,7 @@ class BlockingCaller:
 
 
 def call_and_wait(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a sync or async function on a temporary :class:`BlockingCaller`, and return the
-    result."""
+    """Call a sync or async function, and block until its result is available."""
     with closing(BlockingCaller()) as caller:
         return caller.call(function, *arguments)
 

@@ -398,8 +398,7 @@ def _loaded_global(step: dis.Instruction, variables: Collection[str]) -> str | N
 
 
 def _assigned_attribute(steps: Sequence[dis.Instruction], at: int) -> str | None:
-    """Return the attribute of a just-loaded object that is assigned, deleted or updated in
-    place."""
+    """Return the attribute of a just-loaded object that is assigned, deleted or augmented."""
     if steps[at].opname in _ATTRIBUTE_CHANGES:
         return str(steps[at].argval)
     if steps[at].opname in ("COPY", "DUP_TOP") and steps[at + 1].opname in _ATTRIBUTE_LOADS:
@@ -408,8 +407,7 @@ def _assigned_attribute(steps: Sequence[dis.Instruction], at: int) -> str | None
 
 
 def _changes_item(steps: Sequence[dis.Instruction], start: int) -> bool:
-    """Return whether the code assigns or deletes an item, at any depth, of the object it just
-    loaded.
+    """Return whether the code assigns or deletes a (nested) item of the object it just loaded.
 
     The stack depth distinguishes this from other code that ends in the same instruction. Such code
     has either consumed the object already, or loads more values after it: ``mine[key] =

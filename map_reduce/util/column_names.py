@@ -27,8 +27,7 @@ def _find_name(name: str, names: tuple[Any, ...]) -> str | None:
 
 
 class AnySpellingRow(dict[str, Any]):
-    """A row that keeps its file's column names, but also accepts other spellings in
-    ``row[name]``."""
+    """A row that keeps its file's column names, but accepts other spellings in ``row[name]``."""
 
     __slots__ = ()
 

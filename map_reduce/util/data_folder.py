@@ -18,8 +18,7 @@ INNER_NAME = "node"
 
 
 def choose_data_folder(folder: Path) -> Path:
-    """Return the folder in which a node stores its data: either ``folder`` or its private
-    subfolder.
+    """Return the folder in which a node stores its data: ``folder`` or a private subfolder.
 
     Existing data never moves. The subfolder stays in use even if the volume's mode changes later,
     and so does ``folder`` if it already contains data.

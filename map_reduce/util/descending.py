@@ -1,5 +1,4 @@
-"""Reverses the order of individual parts of a sort key, so that mixed directions need only one
-sort.
+"""Reverses individual parts of a sort key, so that mixed directions need only one sort.
 
 Each descending part is replaced by two: a marker, and the value's *mirror image*, a value that
 sorts in the reverse of the order in ``ordering.py``. The image of a number, string or time is again

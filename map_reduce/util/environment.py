@@ -91,8 +91,7 @@ def import_path() -> list[str]:
 
 
 def looks_secret(name: str) -> bool:
-    """Return whether a variable's name suggests a secret, which cluster workers must not
-    receive."""
+    """Return whether a variable's name suggests a secret that cluster workers must not get."""
     name = name.upper()
     if name in SECRET_VARIABLES:
         return True

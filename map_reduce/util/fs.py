@@ -35,8 +35,7 @@ ADVICE = {
 
 
 def make_storage_error(what: str, folder: Path, error: OSError) -> ConfigError:
-    """Return a ConfigError, with a hint if possible, for a folder in which a node cannot store
-    data."""
+    """Return a ConfigError, with a hint if possible, for a node's unusable data folder."""
     advice = ADVICE.get(error.errno or 0)
     to_do = f"; {advice}, then start the node again" if advice else ""
     return ConfigError(f"cannot keep {what} in {folder}: {error.strerror}{to_do}")

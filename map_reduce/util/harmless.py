@@ -34,7 +34,9 @@ from map_reduce.util.column_names import AnySpellingRow
 from map_reduce.util.column_usage import OBJECTS_MAX, FunctionNeeds, read_cells
 
 FLAT_LENGTH_MAX = 200
-"""Maximum length of an item to inspect. Checking a longer item costs as much as seeding its call.
+"""Maximum length of an item to inspect.
+
+Checking a longer item would take about as long as seeding the random generators for its call.
 """
 
 _CELLS = frozenset(
@@ -167,8 +169,7 @@ def list_reached(function: FunctionType, others: FunctionNeeds | None = None) ->
 
 
 def _list_library() -> Iterable[Any]:
-    """Yield the ``_LIBRARY`` functions that are already imported and have not been
-    monkeypatched."""
+    """Yield the ``_LIBRARY`` functions that are already imported and not monkeypatched."""
     for module, names in _LIBRARY.items():
         namespace = getattr(sys.modules.get(module), "__dict__", {})
         for value in map(namespace.get, names.split()):

@@ -106,8 +106,7 @@ def parse_origin(text: str, default: ClusterOrigin) -> ClusterOrigin:
 
 
 def install(*packages: str, origin: ClusterOrigin | None = None) -> str:
-    """Return a hint for installing packages on the nodes, or for this process if no origin is
-    given."""
+    """Return a hint for installing packages. ``origin`` defaults to this process's cluster."""
     return _INSTALL[origin or own_origin()].format(" ".join(packages))
 
 
@@ -137,8 +136,7 @@ def raise_memory() -> str:
 
 
 def on_machines() -> str:
-    """Return a phrase such as "on every node", for hints about a missing file, locale or
-    similar."""
+    """Return a phrase such as "on every node", for hints about a missing file or locale."""
     return _MACHINES[own_origin()]
 
 
@@ -154,8 +152,7 @@ def upgrade_nodes(origin: ClusterOrigin, *, at_once: bool = False) -> str:
 def describe_full_disk(
     folder: os.PathLike[str], free_bytes: int, keep_bytes: int, more_bytes: int
 ) -> str:
-    """Return the message for a disk that is full or cannot fit ``more_bytes``, with the
-    shortfall."""
+    """Return the error message for a disk that is full or cannot fit ``more_bytes``."""
     disk = f"the disk of {folder}"
     problem = f"{format_mib(more_bytes)} do not fit on {disk}" if more_bytes else f"{disk} is full"
     return (

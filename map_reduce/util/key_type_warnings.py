@@ -147,8 +147,7 @@ class GroupKeys:
             self._keys += spread(keys)
 
     def check(self) -> Warnings:
-        """Return a warning if a key column mixes numbers, dates or bools with their string
-        forms."""
+        """Return a warning if a key column mixes typed values with their string forms."""
         rows = [key if type(key) is tuple else (key,) for key in self._keys]
         for at, cells in enumerate(zip(*rows, strict=False)):
             if str not in (types := {*map(type, cells)}) or types <= {str, type(None)}:
@@ -184,8 +183,7 @@ def _can_meet(texts: list[Any], values: list[Any], mixed: int) -> bool:
 
 
 def describe_mixed_column(name: str, kind: str, where: str) -> Warnings:
-    """Return the warning for a ``concat`` column that is str in one input and ``kind`` in
-    another."""
+    """Return the warning for a column that is str in one ``concat`` input, but not in another."""
     text = (
         f"{where}: the column {name!r} is text in one input and {kind} in another, and text never "
         f"equals numbers or dates. Give it the same type in all, with "
@@ -233,8 +231,7 @@ def has_empty_cell(key: Any) -> bool:
 
 
 def describe_empty_match(value: Any, key: Any, where: str) -> Warnings:
-    """Return the warning for a join key ``value`` that has an empty cell and occurs on both
-    sides."""
+    """Return the warning for a join key that has an empty cell and occurs on both sides."""
     cells = value if type(value) is tuple else (value,)
     name = _name_column(key, next(at for at, cell in enumerate(cells) if cell in _EMPTY))
     text = (
@@ -269,8 +266,7 @@ def check_ranking(values: Iterable[Any], key: Any, where: str) -> Warnings:
 
 
 def check_best(pairs: Sequence[tuple[Any, Any]], key: Any, where: str) -> None:
-    """Issue the warning from :func:`check_ranking`, if any, for the (key, item) pairs of
-    ``top``."""
+    """Warn if ``top`` ranks its (key, item) pairs by numeric strings instead of numbers."""
     tell(check_ranking([pair[0] for pair in spread(pairs)], key, where))
 
 

@@ -13,8 +13,7 @@ def is_model(kind: type) -> bool:
 
 
 def record_fields(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a dataclass, pydantic model or SQLAlchemy row, or None for other
-    values."""
+    """Return the fields of a dataclass, pydantic model or SQLAlchemy row, or else None."""
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}

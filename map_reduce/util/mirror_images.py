@@ -29,8 +29,7 @@ class WrappedImage:
 
 
 def mirror(value: Any, wrap: type[WrappedImage] = WrappedImage) -> Any:
-    """Return a value that sorts in reverse order, or ``wrap(value)`` if its type has no such
-    value."""
+    """Return a value that sorts in reverse order, using ``wrap(value)`` for unsupported types."""
     if type(value).__lt__ is str.__lt__ or (isinstance(value, str) and _is_numpy(value)):
         mirrored = value.encode("utf-8", "surrogatepass").translate(_MIRRORED_BYTES)
         return mirrored.decode("latin-1") + "\xff"

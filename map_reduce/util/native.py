@@ -85,8 +85,7 @@ class CompiledTable(Protocol):
         """
 
     def merge(self, data: bytes | memoryview, /) -> int | None:
-        """Add another table's pickled ``(keys, [], sums)`` to this table, in the pickle's key
-        order.
+        """Merge another table's pickled ``(keys, [], sums)`` into this table, in order.
 
         Nothing is added from a pickle in any other format.
         """
@@ -98,8 +97,7 @@ class CompiledTable(Protocol):
         """
 
     def pickled(self, first: int, most: int, most_bytes: int, counts: bool, /) -> tuple[bytes, int]:
-        """Pickle a range of keys starting at index ``first``, and return the pickle and the key
-        count.
+        """Pickle a range of keys from index ``first``, and return the pickle and key count.
 
         The range is limited to ``most`` keys and about ``most_bytes`` bytes. The pickle contains
         ``(keys, sums)``, or ``(keys, [], sums)`` if ``counts`` is true.
@@ -133,16 +131,14 @@ class CompiledPairs(Protocol):
     """
 
     def add(self, pairs: Any, /) -> int | None:
-        """Add a list of pairs. Return None on success, or else the index of the first rejected
-        pair.
+        """Add a list of pairs. Return the index of the first rejected pair, or None.
 
         A pair is rejected if it is not plain, if its value is a long string shared by many pairs,
         or if its value contains a list or dict that is also referenced elsewhere.
         """
 
     def is_waiting(self) -> bool:
-        """Return whether the last ``add`` stopped at a list or dict that is referenced
-        elsewhere."""
+        """Return whether the last ``add`` stopped at a list or dict with other references."""
 
     def add_final(self, pairs: Any, /) -> int | None:
         """Like :meth:`add`, but for pairs whose lists will not be modified again."""
@@ -171,8 +167,7 @@ class CompiledPairs(Protocol):
         """
 
     def pickled(self, first: int, most: int, most_bytes: int, /) -> tuple[bytes, int]:
-        """Pickle a range of the added pairs starting at ``first``, and return the pickle and its
-        count.
+        """Pickle a range of pairs from index ``first``, and return the pickle and pair count.
 
         The range is limited to ``most`` pairs and about ``most_bytes`` bytes. The pickle contains
         ``(keys, [], values)``.
@@ -213,8 +208,7 @@ class CompiledCsvParser(Protocol):
     """The C extension's parser for simple CSV rows (``native/csv_parser.h``)."""
 
     def parse(self, data: bytes, start: int, rows_max: int, /) -> tuple[list[Any], int]:
-        """Parse complete lines from offset ``start``, and return the rows and the offset after
-        them.
+        """Parse complete lines from offset ``start``, and return the rows and the end offset.
 
         Each row is exactly one line. Parsing stops at the first line that needs the Python parser.
         """
@@ -367,8 +361,7 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         """Transpose columns into a list of rows, each a dict with the keys ``names``."""
 
     def AsciiLines(self, data: bytes, /) -> Iterator[str]:
-        """Return an iterator over the lines that :func:`lines_of` would return
-        (``native/lines.h``).
+        """Return a lazy equivalent of :func:`lines_of` for ASCII data (``native/lines.h``).
 
         The iterator knows how many lines remain. Raise ValueError if ``data`` is not ASCII.
         """
@@ -389,8 +382,7 @@ class Compiled(CompiledColumns, CompiledRows, Protocol):
         """Like ``data.find(text, start)``, but faster for a rare, non-empty ``text``."""
 
     def take_results(self, results: dict[Any, Any], data: Any, start: int, /) -> int:
-        """Load consecutive ``(keys, values)`` pickles into ``results``, starting at offset
-        ``start``.
+        """Load consecutive ``(keys, values)`` pickles into ``results``, from offset ``start``.
 
         Return the offset of the first pickle that :meth:`load_lists` cannot read, or the end of
         ``data``.

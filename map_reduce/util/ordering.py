@@ -327,8 +327,7 @@ def _in_order(values: list[Any], descending: bool) -> list[Any]:
 
 
 def call_with_sort_key(compare: Callable[[Key | None], Result], values: Sequence[Any]) -> Result:
-    """Call ``compare`` with the key function that orders ``values`` correctly, and return its
-    result.
+    """Call ``compare`` with the right key function for ``values``, and return its result.
 
     Raises:
         IncomparableError: two of the values cannot be ordered.
@@ -350,8 +349,7 @@ def _incomparable(one: Any, other: Any) -> IncomparableError:
 
 
 def _are_same_sequence_type(one: Any, other: Any) -> bool:
-    """Return whether the values are both tuples or both lists, and so compare element by
-    element."""
+    """Return whether both values are tuples or both are lists, which compare element-wise."""
     return (_is_a(tuple, one) and _is_a(tuple, other)) or (_is_a(list, one) and _is_a(list, other))
 
 

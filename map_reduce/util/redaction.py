@@ -68,8 +68,7 @@ def redact_address(address: str) -> str:
 
 
 def public_name(address: str) -> str:
-    """Return a name for a remote file that is safe to show: its redacted URL and a digest of its
-    query.
+    """Return a safe display name for a remote file: its redacted URL plus a digest of its query.
 
     Passwords are excluded from the digest, because a weak password could be brute-forced from it.
     """
@@ -130,8 +129,7 @@ def redact_argument(word: str) -> str:
 
 
 def redact_arguments(words: Sequence[str]) -> list[str]:
-    """Remove secrets from command-line arguments, including the values of flags like
-    ``--token``."""
+    """Remove secrets from command-line arguments, including values of flags like ``--token``."""
     redacted = []
     for before, word in zip(["", *words], words, strict=False):
         name, equals, _ = word.partition("=")

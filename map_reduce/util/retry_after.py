@@ -101,8 +101,7 @@ def _read_header(error: BaseException, name: str) -> object:
 
 
 def _to_seconds(value: object) -> float:
-    """Convert a number, timedelta or HTTP date to a delay in seconds. Return 0 for anything
-    else."""
+    """Convert a number, timedelta or HTTP date to a delay in seconds, or 0 if it is invalid."""
     if hasattr(value, "total_seconds"):
         value = value.total_seconds()
     if not isinstance(value, int | float | str):

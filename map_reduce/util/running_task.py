@@ -1,5 +1,4 @@
-"""Lets a function that processes a whole task query that task, and report that it is still
-alive."""
+"""Lets a function that processes a whole task query that task and reset its timeout."""
 
 from __future__ import annotations
 
@@ -32,8 +31,7 @@ class RunningTask:
         """Restart the timeout for the current record or key. Any thread can call this method."""
 
     def byte_range(self, path: str, line: int) -> tuple[int, int]:
-        """Return a line's byte offset in an input file, and how many bytes the task has from
-        there."""
+        """Return a line's byte offset in an input file, and the task's byte count from there."""
         return 0, 0
 
 

@@ -86,8 +86,7 @@ def temporary_path() -> Iterator[str]:
 
 
 def make_room(folder: Path, size_bytes: int) -> bool:
-    """Evict a folder's oldest downloads to free ``size_bytes``, and return whether that much
-    fits."""
+    """Evict a folder's oldest downloads as needed, and return whether ``size_bytes`` fit."""
     capacity_bytes = FREE_DISK_SHARE * (disk_bytes(folder)[1] - RESERVED_BYTES) - size_bytes
     kept_bytes = 0
     for path in sorted(folder.iterdir(), key=os.path.getmtime, reverse=True):
@@ -194,8 +193,7 @@ class ScratchFolder:
 
 
 def _scratch_parent() -> str:
-    """Return the parent of all scratch folders, which can hold a script's persisted data for
-    long."""
+    """Return the parent of all scratch folders, which must be suitable for long-lived data."""
     return lasting_temporary_folder(temporary_folder())
 
 

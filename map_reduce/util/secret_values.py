@@ -46,8 +46,8 @@ _ELLIPSIS = re.compile(r"""(['"]?…|\.\.\.)""")
 
 
 class _Gap(NamedTuple):
-    """The offsets at which one encoding of a secret was removed. The field order is a stored
-    format."""
+    """The offsets at which one encoding of a secret was removed. Do not reorder the stored
+    fields."""
 
     name: str
     form: int

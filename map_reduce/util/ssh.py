@@ -37,15 +37,13 @@ NOT_OPENED = "Session open refused by peer"
 _CONSEQUENCE = re.compile(
     "closed by UNKNOWN|to UNKNOWN port|kex_exchange_identification|stdio forwarding failed"
 )
-"""A pattern for the follow-on errors that ssh prints after the real cause when using a jump host.
-"""
+"""A pattern for the follow-on errors that ssh prints after the real cause with a jump host."""
 
 _TIMEOUT = re.compile("timed out during banner exchange|connect to host .* timed out")
 
 
 def name_ssh(program: Sequence[str], config: str) -> list[str]:
-    """Return the base ssh command. ``config`` is a configuration file, or "" for the default
-    files."""
+    """Return the base ssh command. ``config`` is a configuration file, or "" for the default."""
     return [*program, *(("-F", config) if config else ())]
 
 
@@ -69,8 +67,7 @@ def find_cause(output: str, status: int | None) -> str:
 
 
 def explain_timeout(output: str, limit_s: int) -> str:
-    """Return an explanation if ssh exceeded its ``ConnectTimeout``, or an empty string
-    otherwise."""
+    """Return an explanation if ssh exceeded its ``ConnectTimeout``, or else an empty string."""
     return f"no answer within the ConnectTimeout of {limit_s} s" if _TIMEOUT.search(output) else ""
 
 
@@ -88,6 +85,5 @@ def explain_refusal(name: str, output: str, cause: str) -> str:
 
 
 def make_printable(text: str) -> str:
-    """Replace unprintable characters, so that a remote host's output cannot control the
-    terminal."""
+    """Replace unprintable characters, so that remote output cannot control the terminal."""
     return "".join(char if char.isprintable() else "?" for char in text)

@@ -54,8 +54,7 @@ class HostConfig:
         return path if os.path.exists(path) and self._ask("-O", "check") is not None else ""
 
     def advise_on_masters(self) -> str:
-        """Return a hint about stale ControlMasters that could make a login hang, or "" if none
-        run."""
+        """Return a hint about stale ControlMasters that could hang a login, or "" if none run."""
         commands = [
             shlex.join([*host._ssh, "-O", "exit", host.name])
             for host in (self, *itertools.islice(self._list_jumps(), JUMPS_MAX))

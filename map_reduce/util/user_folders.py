@@ -51,8 +51,7 @@ def scripts_folder(environ: Mapping[str, str] = os.environ) -> Path:
 
 
 def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MR_CACHE_FOLDER`` if it is set, or else ``map-reduce`` in the user's cache
-    folder."""
+    """Return ``MR_CACHE_FOLDER`` if set, or else ``map-reduce`` in the user's cache folder."""
     # Imported lazily, so that it does not delay the start of the workers.
     from pathlib import Path
 
@@ -62,8 +61,7 @@ def cache_folder(environ: Mapping[str, str] = os.environ) -> Path:
 
 
 def cluster_file_path(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return ``MAP_REDUCE_CLUSTER_FILE`` if it is set, or else ``cluster.json`` in the state
-    folder."""
+    """Return ``MAP_REDUCE_CLUSTER_FILE`` if set, or else ``cluster.json`` in the state folder."""
     # Imported lazily, so that it does not delay the start of the workers.
     from pathlib import Path
 
@@ -75,8 +73,7 @@ def _cluster_file(environ: Mapping[str, str]) -> str:
 
 
 def may_know_a_cluster(environ: Mapping[str, str] = os.environ) -> bool:
-    """Return whether a cluster might be configured, by an environment variable or a cluster
-    file."""
+    """Return whether an environment variable or a cluster file might configure a cluster."""
     if environ.get(ADDRESS_VARIABLE):
         return True
     try:

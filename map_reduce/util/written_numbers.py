@@ -49,8 +49,7 @@ def parse_number(text: str, mark: str, read: Callable[[str], Number]) -> Number:
 
 
 def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | None = None) -> Any:
-    """Parse a human-formatted number, using ``read`` instead of :func:`parse_plain_number` if
-    given.
+    """Parse a human-formatted number. If given, ``read`` replaces :func:`parse_plain_number`.
 
     Raises:
         DecimalMarkError: the decimal mark is ambiguous or wrong. The message is a clause that
@@ -94,8 +93,7 @@ def parse_plain_number(text: str | bytes | bytearray) -> int | float:
 
 
 def read_both_ways(text: str, read: Callable[[str], Any] = parse_plain_number) -> dict[str, Any]:
-    """Parse a string with each decimal mark, and return a dict from each valid mark to the
-    value."""
+    """Parse a string with each decimal mark, and map every mark that works to the value."""
     text = text.strip().replace("\N{MINUS SIGN}", "-")
     # In accounting notation, parentheses mean a negative amount.
     if text.startswith("(") and text.endswith(")"):

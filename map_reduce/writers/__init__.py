@@ -1,5 +1,5 @@
 """Converts results to file formats and tables.
 
-Workers and the script both run this package. Start with ``formats.py``, which lists the formats.
-``columns.py`` divides results into named cells.
+Both the workers and the script run this package. Start with ``formats.py``, which lists the
+formats. ``columns.py`` defines how results are split into named columns.
 """

@@ -41,8 +41,7 @@ class ArrowRows:
         return f"<{rows} of {shortened(', '.join(self.table.column_names))}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the rows as an IPC stream, because a pickled slice would include the whole
-        table."""
+        """Pickle as an IPC stream, because a pickled slice would include the whole table."""
         pa = require_pyarrow()
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, self.table.schema) as stream:
@@ -88,8 +87,7 @@ def with_all_columns(table: Any, union: ColumnUnion, types: TableTypes) -> Any:
 def _for_file(
     field: Any, array: Any, known: Column | None, *, is_from_values: bool
 ) -> tuple[Any, Any]:
-    """Return the field and array to save for a frame's column, with its original type as
-    metadata."""
+    """Return the field and array to save for a frame's column, recording its original type."""
     from map_reduce.writers.column_types import EMPTY_DECIMALS, with_room, with_saved_type
     from map_reduce.writers.type_metadata import restored_type, with_note
 

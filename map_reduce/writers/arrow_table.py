@@ -153,8 +153,7 @@ def _array_of_valid_text(cells: Sequence[Any]) -> Any:
 
 
 def _find_unfit_row(name: str, cells: Sequence[Any], error: Exception) -> tuple[int, str]:
-    """Bisect to the first cell that conflicts with earlier cells, and return its index and
-    reason."""
+    """Find the first cell that conflicts with earlier cells. Return its index and the reason."""
     from map_reduce.writers.arrow_arrays import CONVERSION_ERRORS
 
     fit = 0

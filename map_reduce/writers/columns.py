@@ -170,8 +170,7 @@ def split_item(item: Any) -> ResultRow:
 
 
 def _split_join(left: Any, right: Any, side: str, rule: ColumnRule) -> ResultRow:
-    """Split a pair into columns and cells, treating None next to a record as a join's missing
-    side."""
+    """Split a pair into columns and cells. None next to a record is a join's missing side."""
     halves = (
         (left, right, _LEFT, "key", (tuple,)),
         (right, left, _RIGHT, "value", rule.divided_values),
@@ -335,8 +334,7 @@ class ColumnUnion:
         return aligned
 
     def _check_spellings(self, own: tuple[ResultColumn, ...]) -> None:
-        """Warn if a row's new columns are respellings of existing ones
-        (:func:`warn_of_spellings`)."""
+        """Warn if a row's new columns are only different spellings of existing columns."""
         for column in self.columns[self._spelled :]:
             first = self._spellings.setdefault(_folded(column), column)
             if first != column and column in own and first not in own:

@@ -51,8 +51,7 @@ class _ShapedLine(str):
 
 
 def _cell_encoder(*, raw: bool) -> Callable[[list[Any]], list[str]]:
-    """Return a function that converts a list of cells to strings in place. Nested values become
-    JSON.
+    """Return a function that converts cells to strings in place. Nested values become JSON.
 
     Args:
         raw: do not escape strings that a spreadsheet might interpret as formulas.
@@ -84,8 +83,10 @@ def _refuse_nul(texts: list[str]) -> None:
 
 
 def csv_result_encoder(*, raw: bool) -> Callable[[Any, Any], str]:
-    """Return a function that encodes a result as a CSV row. For ``raw``, see
-    :func:`_cell_encoder`."""
+    """Return a function that encodes a job result as a CSV row.
+
+    For ``raw``, see :func:`_cell_encoder`.
+    """
     format_row, to_texts = csv_row_formatter(), _cell_encoder(raw=raw)
 
     def encode(key: Any, value: Any) -> str:

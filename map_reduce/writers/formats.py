@@ -83,8 +83,7 @@ FORMATS = {
 }
 
 TASK_FORMATS = tuple(name for name, row in FORMATS.items() if row.encoders)
-"""The formats that tasks can write, which are the formats available to ``save_as`` and pipelines.
-"""
+"""The formats that tasks can write, and that are thus available to ``save_as`` and pipelines."""
 
 COMPRESSIONS = ("gz", "zst")
 """The suffixes of compressed formats, as in ``csv.gz``."""
@@ -109,8 +108,7 @@ def file_ending(format: str) -> str:
 
 
 def format_by_ending(path: str | os.PathLike[str]) -> str:
-    """Return the format implied by a file name such as ``totals.csv.gz``, or "" if there is
-    none."""
+    """Return the format implied by a file name like ``totals.csv.gz``, or an empty string."""
     suffixes = os.path.basename(os.fspath(path).rstrip("/")).lower().split(".")[1:]
     compression = f".{suffixes.pop()}" if suffixes and suffixes[-1] in COMPRESSIONS else ""
     suffix = suffixes[-1] if suffixes else ""
@@ -204,7 +202,6 @@ def choose_header(header: Header, names: Sequence[str], *, has_rows: bool) -> Se
 
 
 def split_format(format: str) -> tuple[str, str]:
-    """Split a name such as ``csv.gz`` into its base format and its compression, which can be
-    empty."""
+    """Split a name like ``csv.gz`` into its base format and its (possibly empty) compression."""
     base, _, compression = format.partition(".")
     return base, compression

@@ -36,7 +36,9 @@ from map_reduce.writers.packed_cells import Cells, pack_cells
 from map_reduce.writers.values import is_number_or_vector
 
 ROWS_PER_SHAPE_MIN = 16
-"""Minimum mean number of rows per shape. Below this, the script handles rows faster than columns.
+"""Minimum average number of rows per shape for a batch to be converted to columns.
+
+With fewer, the script would take longer to process the columns than the rows.
 """
 
 _PLAIN = SCALARS | {Decimal, UUID, date, datetime, time, timedelta}
@@ -48,8 +50,7 @@ _HOOKS = frozenset(
         *("slots", "getattr", "getattribute", "iter"),
     )
 )
-"""Special methods that can make an unpickled dataclass show fields that differ from its ``vars``.
-"""
+"""Special methods that can give an unpickled dataclass different fields from its ``vars``."""
 
 Shape = Any
 """The structure of an item without its cell values.
@@ -97,8 +98,7 @@ class _NotPackable(Exception):
 
 
 def pack_columns(items: list[Any]) -> ItemColumns | None:
-    """Convert items to columns, or return None if they are too few, too varied or not plain
-    data."""
+    """Convert items to columns, or return None if they are too few, too varied or not plain."""
     if len(items) < ROWS_PER_SHAPE_MIN:
         return None
     try:
@@ -171,8 +171,7 @@ def _shape_of_class(kind: Any) -> Shape:
 
 
 def _transpose(shape: Shape, values: list[Any]) -> Any:
-    """Merge values of the same shape into one value whose cells are :class:`_WholeColumn`
-    objects."""
+    """Merge values of the same shape into one value whose cells each hold a whole column."""
     if shape is None:
         return None
     if shape == _CELL:
@@ -197,8 +196,7 @@ def _pick(key: int | str, values: list[Any]) -> list[Any]:
 
 
 def _are_plain(cells: list[Any]) -> bool:
-    """Return whether all cells are scalars of well-known types, or flat collections of such
-    scalars."""
+    """Return whether all cells are scalars of well-known types, or flat collections of them."""
     for kind in kinds_of(cells) - _PLAIN:
         own: list[Any] = [cell for cell in cells if type(cell) is kind]
         if kind in (list, tuple, dict):

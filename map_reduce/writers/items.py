@@ -127,8 +127,7 @@ def _copy_cell(cell: Any) -> Any:
 def items_to_table(
     items: Iterable[Any], names: Sequence[str] | None = None, types: TableTypes = BY_VALUES
 ) -> Any:
-    """Return a :class:`pyarrow.Table` with one row per item, expanding ``ArrowRows`` into their
-    rows.
+    """Return a :class:`pyarrow.Table` with one row per item, expanding any ``ArrowRows``.
 
     Args:
         names: replacement names for all columns. If there are no items, these replace the schema's
@@ -186,8 +185,7 @@ def _to_pieces(
 
 
 def to_tables(added: Iterable[Any], union: ColumnUnion, types: TableTypes) -> Iterator[Any]:
-    """Yield the rows that were added to ``union``, in order, as tables that have all its
-    columns."""
+    """Yield the rows added to ``union``, in order, as tables with all of the union's columns."""
     for kind, run in groupby(added, type):
         if kind is ArrowRows:
             yield from (with_all_columns(rows.table, union, types) for rows in run)

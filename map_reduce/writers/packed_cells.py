@@ -126,8 +126,7 @@ def pack_cells(cells: list[Any]) -> Cells:
 
 
 def join_cells(pieces: Sequence[Cells]) -> Any:
-    """Concatenate a column's chunks into an Arrow array if their types agree, or else into a
-    list."""
+    """Concatenate a column's chunks into an Arrow array, or into a list if their types differ."""
     pa = require_pyarrow()
     kinds = {piece.kind for piece in pieces if isinstance(piece, PackedCells)}
     lists = (piece for piece in pieces if isinstance(piece, list))

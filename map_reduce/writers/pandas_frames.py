@@ -12,8 +12,7 @@ _WHOLE_FLOATS = 1 << 53
 
 
 def to_pandas(table: Any, *, keeps_ints: bool = False) -> Any:
-    """Convert an Arrow table to a DataFrame, using pyarrow's default dtypes wherever they are
-    exact.
+    """Convert an Arrow table to a DataFrame, using pyarrow's default dtypes if they are exact.
 
     Args:
         keeps_ints: never convert an int column with nulls to floats, even if the floats would be

@@ -232,8 +232,7 @@ def unify_schemas(schemas: set[Any], tables: Callable[[], Iterable[Any]]) -> Any
 
 
 def unify_fields(fields: Sequence[Any]) -> Any:
-    """Return a field that can hold the values of all ``fields``, or None if that depends on the
-    data.
+    """Return a common field for all ``fields``, or None if that depends on their values.
 
     Types that seem incompatible can still have a common type, because a column can be all null, or
     its decimals can need fewer digits than its type allows.

@@ -193,8 +193,7 @@ def _to_list(value: Any) -> Iterable[Any] | None:
 
 
 def is_number_or_vector(value: Any) -> bool:
-    """Return whether a value is a NumPy scalar or 1-D array of a numeric type that Arrow
-    supports."""
+    """Return whether a value is a numeric NumPy scalar or 1-D array that Arrow supports."""
     numpy = sys.modules.get("numpy")
     # Exclude subclasses from other packages, which can have different semantics.
     if numpy is None or type(value).__module__ != "numpy":
