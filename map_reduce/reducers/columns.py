@@ -55,10 +55,12 @@ def condense_figures(
             sample = groups.rows(keys, 0, figures.CHECKED_VALUES_MAX)[1]
             reducer.check_ranking(number, [value for value in sample if value is not None])
         condensed = condense(figure.reducer, keys, groups)
-        by_aggregate[number] = [
-            [figure.reducer.combine(key, own)] if len(own) > FEW_VALUES else own if count else []
-            for key, own, count in zip(keys, condensed, groups.counts(), strict=True)
-        ]
+        by_aggregate[number] = per_key = []
+        for key, own, count in zip(keys, condensed, groups.counts(), strict=True):
+            if len(own) > FEW_VALUES:
+                per_key.append([figure.reducer.combine(key, own)])
+            else:
+                per_key.append(own if count else [])
     return [figures._FiguresPart(lists) for lists in zip(*by_aggregate, strict=True)]
 
 

@@ -72,12 +72,12 @@ def parse_number(text: str, mark: str = UNKNOWN, read: Callable[[str], Any] | No
             f"which can be {values['.']} or {values[',']}; specify the decimal mark "
             "with decimal='.' or decimal=','"
         )
-    own, value = next(iter(values.items()))
-    if mark == EITHER or (mark == UNKNOWN and own == "."):
+    found_mark, value = next(iter(values.items()))
+    if mark == EITHER or (mark == UNKNOWN and found_mark == "."):
         return value
     raise DecimalMarkError(
         f"but the column is read with {MARK_NAMES[mark or '.']}; if all of its numbers have "
-        f"{MARK_NAMES[own]}, pass decimal={own!r}"
+        f"{MARK_NAMES[found_mark]}, pass decimal={found_mark!r}"
     )
 
 
