@@ -55,7 +55,7 @@ def condense_figures(
             sample = groups.rows(keys, 0, figures.CHECKED_VALUES_MAX)[1]
             reducer.check_ranking(number, [value for value in sample if value is not None])
         condensed = condense(figure.reducer, keys, groups)
-        by_aggregate[number] = per_key = []
+        per_key = by_aggregate[number]
         for key, own, count in zip(keys, condensed, groups.counts(), strict=True):
             if len(own) > FEW_VALUES:
                 per_key.append([figure.reducer.combine(key, own)])
