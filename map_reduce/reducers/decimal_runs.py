@@ -150,7 +150,7 @@ def to_decimal(units: int, places: int) -> Decimal:
 def _is_never_rounded(values: tuple[Any, ...] | LazyValues, start: Any) -> bool:
     """Return whether all values are Decimals whose absolute values sum without rounding."""
     context = decimal.getcontext().copy()
-    # With ROUND_FLOOR, 1 + -1 is -0, so even exact sums depend on how the values are grouped.
+    # With ROUND_FLOOR, 1 + -1 is -0, which the precomputed sum of a run would not reproduce.
     if type(start) is not int or context.rounding == decimal.ROUND_FLOOR:
         return False
     context.clear_traps()

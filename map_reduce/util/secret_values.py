@@ -46,8 +46,10 @@ _ELLIPSIS = re.compile(r"""(['"]?…|\.\.\.)""")
 
 
 class _Gap(NamedTuple):
-    """The offsets at which one encoding of a secret was removed. Do not reorder the stored
-    fields."""
+    """The offsets at which one encoding of a secret was removed.
+
+    This is a stored format, so the order of the fields must not change.
+    """
 
     name: str
     form: int
