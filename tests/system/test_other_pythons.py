@@ -128,7 +128,7 @@ except errors.JobError as error:
 @pytest.mark.long
 def test_a_slow_check_of_the_functions_is_no_warning_without_a_cluster(run):
     body = """
-from map_reduce.client import function_check
+from map_reduce.client.checks import function_check
 function_check.CHECK_S_MAX = 0
 print(server.read([2, 1]).map(abs).sort().collect())
 """

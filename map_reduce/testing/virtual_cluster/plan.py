@@ -5,7 +5,7 @@ removing events, and a command line can select the remaining ones by index.
 
 If the seed is divisible by 3, the only faults are master crashes, so only work that was lost with a
 master may be repeated. Other seeds also have pauses, network partitions, lost and duplicated
-messages, and nodes that crash and return as new members.
+messages, and crashes of other nodes.
 """
 
 from __future__ import annotations

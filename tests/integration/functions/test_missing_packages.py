@@ -346,7 +346,7 @@ def test_a_missing_variable_names_the_command(server):
 def test_the_shell_is_refused(cluster, tmp_path):
     (tmp_path / "in.txt").write_text("a\n")
     hiding = (
-        "from map_reduce.client import package_check; package_check.import_path = list; "
+        "from map_reduce.client.checks import package_check; package_check.import_path = list; "
         "import map_reduce.__main__"
     )
     flags = "--map", "words", "--reduce", "sum", "--output", "out", "--format", "parquet"
